@@ -14,7 +14,7 @@ use synod_promql::ast::Expr;
 use synod_promql::{NAME, Node};
 use synod_testkit::{require_peer, scaled};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -84,7 +84,7 @@ fn until<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
             Ok(found) => return found,
             Err(why) => why,
         };
-        assert!(begun.elapsed() < scaled(PATIENCE), "{what}: {why}");
+        assert!(begun.elapsed() < scaled(WAIT_TIMEOUT), "{what}: {why}");
         std::thread::sleep(Duration::from_millis(200));
     }
 }
@@ -103,7 +103,7 @@ fn healthy(cluster: &Cluster) -> Result<usize, String> {
 
 #[test]
 fn builtin_and_etcd_alerts_evaluate_and_detect_node_loss() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let quick = "groups: [{name: quick, interval: 500ms, rules: [{alert: Down, expr: node_status == 0, \
                  for: 1s, labels: {severity: page}, annotations: {summary: '{{ $labels.node }} is gone'}}]}]";
     std::fs::write(dir.path().join("quick.yml"), quick).expect("the rules");
@@ -161,12 +161,12 @@ fn builtin_and_etcd_alerts_evaluate_and_detect_node_loss() {
     let wanted = "ok inactive SynodNodeDown node_status{job=~\".*synod.*\"} == 0 or on (job, instance) up{job=~\".*synod.*\"} == 0".to_owned();
     assert!(listed.contains(&wanted), "{listed:?}");
     cluster.kill(2);
-    let told = until("the loss is told", || {
-        let told = text(&synod(&["alerts", "--endpoints", &endpoint]));
-        let page = told.lines().any(|l| l.starts_with("firing") && l.contains("page"));
-        if page { Ok(told) } else { Err(told) }
+    let reported = until("the loss is told", || {
+        let reported = text(&synod(&["alerts", "--endpoints", &endpoint]));
+        let page = reported.lines().any(|l| l.starts_with("firing") && l.contains("page"));
+        if page { Ok(reported) } else { Err(reported) }
     });
-    assert!(told.contains("n2 is gone"), "{told}");
+    assert!(reported.contains("n2 is gone"), "{reported}");
     let json = synod(&["alerts", "--output", "json", "--endpoints", &endpoint]);
     let json: Value = serde_json::from_slice(&json.stdout).expect("JSON");
     assert!(json["alerts"].to_string().contains("\"alertname\":\"Down\""), "{json}");
@@ -200,7 +200,7 @@ fn builtin_alert_tests_pass_in_synod_and_promtool() {
 
 #[test]
 fn rules_check_and_test_match_promtool_exit_codes() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let at = |name: &str| dir.path().join(name).display().to_string();
     let write =
         |name: &str, text: &str| std::fs::write(dir.path().join(name), text).expect("written");

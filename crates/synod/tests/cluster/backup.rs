@@ -1,6 +1,6 @@
 //! The backup drill: a busy cluster is backed up, destroyed, and restored under other names.
 
-use crate::common::shell::{from_a_shell, text};
+use crate::common::shell::{foreground_command, text};
 use crate::common::{Cluster, block_on, free_ports, zookeeper};
 use crate::restore::{parts, upload_in_parts};
 use crate::storage_client::{Reply, Storage, WITHIN};
@@ -22,7 +22,7 @@ const COUNTERS: [&str; 2] = ["/bank/counter", "/orders/counter"];
 type Env<'a> = &'a [(&'a str, &'a str)];
 
 fn synod_with_input(env: Env<'_>, args: &[&str], input: &str) -> Reply {
-    let mut command = from_a_shell(env!("CARGO_BIN_EXE_synod"));
+    let mut command = foreground_command(env!("CARGO_BIN_EXE_synod"));
     command.args(args).envs(env.iter().copied());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("synod runs");

@@ -45,7 +45,7 @@ pub fn learn_members(cluster: &Cluster) {
             let Some(header) = status.ok().and_then(|s| s.into_inner().header) else {
                 return false;
             };
-            cluster.net().learn(header.member_id, node);
+            cluster.net().register_member(header.member_id, node);
             true
         });
     }
@@ -147,8 +147,8 @@ fn maintenance_commands_select_cell_by_name() {
     assert!(ok, "main keeps its own revisions: {err}");
     let refused = run(&all, &["compact", "--cell", "other", "3"]);
     assert!(text(&refused.stderr).contains("there are main, orders"), "{refused:?}");
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("orders.snapshot");
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let file = temp_dir.path().join("orders.snapshot");
     let file = file.to_str().expect("text");
     let own = |args: &[&str]| {
         let (ok, out, err) = output(env!("CARGO_BIN_EXE_synod").as_ref(), args);
@@ -175,9 +175,9 @@ fn maintenance_commands_select_cell_by_name() {
     });
     done(&["put", "large", &large]);
     until("the diagnosis says so", || {
-        let told = text(&run(&all, &["explain"]).stdout);
-        told.contains("The keyspace of cell orders has reached its quota")
-            && told.contains("synod cell change orders --quota-bytes")
+        let reported = text(&run(&all, &["explain"]).stdout);
+        reported.contains("The keyspace of cell orders has reached its quota")
+            && reported.contains("synod cell change orders --quota-bytes")
     });
     assert!(done(&["alarm", "list", "--cell", "orders"]).contains("NOSPACE"));
     assert!(!done(&["alarm", "list"]).contains("NOSPACE"));
@@ -311,8 +311,8 @@ fn cross_cell_transfers_stay_atomic_under_node_failures() {
             scope.spawn(move || block_on(transfer(endpoints, n, end, count)))
         };
         let clients: Vec<_> = (1..=CLIENTS).map(client).collect();
-        let ends = Ends(&end);
-        disturb(&mut cluster, fault_time());
+        let ends = SetOnDrop(&end);
+        inject_faults(&mut cluster, fault_time());
         drop(ends);
         clients.into_iter().map(|client| client.join().expect("no half transfer")).collect()
     });
@@ -346,16 +346,16 @@ fn cross_cell_transfers_stay_atomic_under_node_failures() {
 }
 
 /// Stops the clients on drop, even if the test panics.
-struct Ends<'a>(&'a AtomicBool);
+struct SetOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Ends<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 /// Randomly kills nodes, pauses nodes and cuts links.
-fn disturb(cluster: &mut Cluster, time: Duration) {
+fn inject_faults(cluster: &mut Cluster, time: Duration) {
     let (begun, mut rng) = (Instant::now(), Rng::new(7));
     while begun.elapsed() < time {
         std::thread::sleep(Duration::from_millis(rng.between(500, 1_500)));
@@ -462,9 +462,9 @@ fn cell_creation_is_rejected_without_disk_space() {
     let small = Mounted::new(&dir, "256m");
     cluster.start_all();
     let free_mib = || {
-        let (ok, told, _) = output(Path::new("df"), &["--output=avail", "-BM", &text_of(&dir)]);
-        assert!(ok, "df: {told}");
-        let last = told.lines().last().expect("a line").trim().trim_end_matches('M');
+        let (ok, reported, _) = output(Path::new("df"), &["--output=avail", "-BM", &text_of(&dir)]);
+        assert!(ok, "df: {reported}");
+        let last = reported.lines().last().expect("a line").trim().trim_end_matches('M');
         last.parse::<usize>().expect("a number")
     };
     let filler = vec![1; (free_mib() - 20) << 20];

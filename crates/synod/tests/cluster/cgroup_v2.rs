@@ -15,13 +15,13 @@ fn cgroup_v2_enforces_task_limits() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR"));
     let linux = source.join("../../target/peers/deb/user-mode-linux/usr/bin/linux.uml");
     require_peer(&linux);
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let script = source.join("tests/cluster/common/guest.sh");
     let peer = |path: &str| source.join("../../target/peers/deb").join(path);
     let set = |name: &str, value: &Path| format!("{name}={}", value.display());
     let mut guest = Command::new(linux)
         .args(["mem=1500M", "rootfstype=hostfs", "rootflags=/", "rw", "con=null", "con0=null,null"])
-        .args([set("init", &script), set("FOLDER", folder.path())])
+        .args([set("init", &script), set("FOLDER", dir.path())])
         .args([
             set("RUNC", &peer("runc/usr/sbin")),
             set("BUSYBOX", &peer("busybox-static/bin/busybox")),
@@ -42,7 +42,7 @@ fn cgroup_v2_enforces_task_limits() {
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    let told = std::fs::read_to_string(folder.path().join("told")).unwrap_or_default();
+    let reported = std::fs::read_to_string(dir.path().join("told")).unwrap_or_default();
     for words in [
         r#""limits":"cgroup2""#,
         "large/0 at default: out of memory: it may use 100 MiB",
@@ -51,10 +51,10 @@ fn cgroup_v2_enforces_task_limits() {
         "/image.0.",
         "image ends with 3",
     ] {
-        assert!(told.contains(words), "no {words:?} in:\n{told}");
+        assert!(reported.contains(words), "no {words:?} in:\n{reported}");
     }
     // The weights are 1 and 9.
-    let ticks = told.lines().find_map(|line| line.strip_prefix("cpu ticks ")?.split_once(' '));
+    let ticks = reported.lines().find_map(|line| line.strip_prefix("cpu ticks ")?.split_once(' '));
     let ticks = ticks.and_then(|(a, b)| a.parse::<u32>().ok().zip(b.parse::<u32>().ok()));
-    assert!(ticks.is_some_and(|(tenth, rest)| tenth > 0 && rest > 4 * tenth), "{told}");
+    assert!(ticks.is_some_and(|(tenth, rest)| tenth > 0 && rest > 4 * tenth), "{reported}");
 }

@@ -52,11 +52,11 @@ fn watch_fails_over_to_another_member() {
     cluster.kill(0);
     (10..20).for_each(put);
     let out = watch.wait_with_output().expect("it ends");
-    let said = String::from_utf8_lossy(&out.stdout).into_owned();
+    let printed = String::from_utf8_lossy(&out.stdout).into_owned();
     let keys: Vec<_> =
-        said.lines().filter_map(|l| l.split(' ').nth(2)?.split('\t').next()).collect();
+        printed.lines().filter_map(|l| l.split(' ').nth(2)?.split('\t').next()).collect();
     let wanted: Vec<_> = (0..20).map(|n| format!("k{n:02}")).collect();
-    assert!(out.status.success() && keys == wanted, "{said}");
+    assert!(out.status.success() && keys == wanted, "{printed}");
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn basic_client_commands_work() {
     assert_eq!(run(&cluster, &["member", "list"]).lines().count(), 3);
     let status = run(&cluster, &["status"]);
     assert!(status.contains("leader") && status.contains("follower"), "{status}");
-    nobody_reads_on(&cluster);
+    closed_stdout_is_quiet(&cluster);
     assert!(status.contains(" since "), "no reason for the last change of leader: {status}");
     let (ok, _, err) = synod(&["get", "x", "--endpoints", "127.0.0.1:1"]);
     assert!(!ok && err.contains("no endpoint answers"), "{err}");
@@ -112,28 +112,31 @@ fn basic_client_commands_work() {
 fn status_reports_lost_quorum_first() {
     let mut cluster = Cluster::start(3);
     let at = cluster.endpoints();
-    let (ok, said, err) = synod(&["status", "--endpoints", &at]);
+    let (ok, printed, err) = synod(&["status", "--endpoints", &at]);
     assert!(
-        ok && said.lines().next().is_some_and(|l| l.contains("3 of 3 nodes answer")),
-        "{said}{err}"
+        ok && printed.lines().next().is_some_and(|l| l.contains("3 of 3 nodes answer")),
+        "{printed}{err}"
     );
     cluster.kill(1);
     cluster.kill(2);
     let begun = Instant::now();
     loop {
-        let (ok, said, err) = synod(&["status", "--endpoints", &at]);
-        let first = said.lines().next().unwrap_or_default();
+        let (ok, printed, err) = synod(&["status", "--endpoints", &at]);
+        let first = printed.lines().next().unwrap_or_default();
         if !ok && first.contains("The quorum is lost") && err.contains("nothing can be written") {
             break;
         }
-        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{said}{err}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{printed}{err}");
     }
-    let (ok, said, err) = synod(&["endpoint", "health", "--timeout", "2", "--endpoints", &at]);
-    assert!(!ok && said.lines().count() == 3 && err.contains("3 of 3 endpoints"), "{said}{err}");
+    let (ok, printed, err) = synod(&["endpoint", "health", "--timeout", "2", "--endpoints", &at]);
+    assert!(
+        !ok && printed.lines().count() == 3 && err.contains("3 of 3 endpoints"),
+        "{printed}{err}"
+    );
 }
 
 /// `synod status | head -0` exits without writing to stderr.
-fn nobody_reads_on(cluster: &Cluster) {
+fn closed_stdout_is_quiet(cluster: &Cluster) {
     let mut child = Command::new(env!("CARGO_BIN_EXE_synod"))
         .args(["status", "--endpoints", &cluster.endpoints()])
         .stdout(Stdio::piped())
@@ -151,7 +154,7 @@ fn snapshot_restore_never_rewinds_revision() {
     for i in 0..=20 {
         run_quiet(&cluster, &["put", &format!("k/{i}"), "v"]);
     }
-    let file = cluster.folder().join("saved");
+    let file = cluster.dir().join("saved");
     let file = file.to_str().expect("a path").to_owned();
     run(&cluster, &["snapshot", "save", &file]);
     let (ok, out, err) = synod(&["snapshot", "status", &file]);
@@ -222,7 +225,7 @@ fn etcd_subcommand_accepts_etcd_flags_and_environment() {
     assert!(ok && out.starts_with("etcd Version: 3."), "{out}");
     let (ok, _, err) = synod(&["etcd", "--discovery", "http://127.0.0.1:1"]);
     assert!(!ok && err.contains("discovery services are not built"), "{err}");
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let ports = free_ports(2);
     let (client, peer) = (ports[0], ports[1]);
     let mut child = Command::new(env!("CARGO_BIN_EXE_synod"))
@@ -265,7 +268,7 @@ fn etcd_subcommand_accepts_etcd_flags_and_environment() {
 fn startup_errors_are_actionable() {
     // The port is taken either way: by this listener or by another process.
     let _taken = std::net::TcpListener::bind("127.0.0.1:2379");
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let dir = dir.path().to_str().expect("a path");
     let (ok, _, err) = synod(&["up", "--data-dir", dir]);
     assert!(!ok && err.contains("port 2379") && err.contains("is not free"), "{err}");
@@ -298,14 +301,14 @@ fn connection_errors_name_the_unreachable_endpoint() {
     wait_until("the agent's report", || read().contains("has no session"));
     // The agent retries meanwhile, and must not repeat the message.
     std::thread::sleep(Duration::from_secs(2));
-    let told = read();
-    assert_eq!(told.matches("has no session").count(), 1, "{told}");
-    assert!(told.contains(&away), "{told}");
+    let reported = read();
+    assert_eq!(reported.matches("has no session").count(), 1, "{reported}");
+    assert!(reported.contains(&away), "{reported}");
 }
 
 #[test]
 fn config_check_works_without_a_server() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let write = |name: &str, text: &str| {
         let path = dir.path().join(name);
         std::fs::write(&path, text).expect("written");
@@ -376,8 +379,8 @@ fn node_crash_is_not_reported_as_tls_error() {
     let get = get.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("synod runs");
     std::thread::sleep(Duration::from_secs(4));
     cluster.kill(0);
-    let told = get.wait_with_output().expect("it ends");
-    let why = String::from_utf8_lossy(&told.stderr);
-    assert!(!told.status.success() && why.contains("the node went away"), "{why}");
+    let reported = get.wait_with_output().expect("it ends");
+    let why = String::from_utf8_lossy(&reported.stderr);
+    assert!(!reported.status.success() && why.contains("the node went away"), "{why}");
     assert!(!why.contains("TLS"), "{why}");
 }

@@ -3,7 +3,7 @@
 mod images;
 
 use crate::common::http::try_http;
-use crate::common::shell::{from_a_shell, run, synod, text};
+use crate::common::shell::{foreground_command, run, synod, text};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::Value;
 use std::fs::File;
@@ -78,7 +78,7 @@ impl Up {
         std::fs::write(dir.path().join("compose.yaml"), COMPOSE_FILE).expect("a file");
         let log = File::create(dir.path().join("up.log")).expect("a log");
         let process = Process::spawn(
-            from_a_shell(env!("CARGO_BIN_EXE_synod"))
+            foreground_command(env!("CARGO_BIN_EXE_synod"))
                 .args(["up", "--jobs", "--proxy", "off", "--port-offset", &offset.to_string()])
                 .args(["--", "--job-offer", &format!("ports={first}-{last}")])
                 .env("PATH", format!("{runc}:{}", std::env::var("PATH").unwrap_or_default()))
@@ -203,8 +203,8 @@ fn deploy_and_update() {
     let (web, postgres, redis) = (images::web(), images::postgres(), images::redis());
     let (up, port) = (Up::start(), free_ports(1)[0]);
     let (registry, login) = (up.address(PORTS[3]), up.login());
-    let set_variables = |more: &str| {
-        std::fs::write(up.path(".env"), format!("\u{feff}WEB_PORT={port}\r\n{more}"))
+    let set_variables = |extra: &str| {
+        std::fs::write(up.path(".env"), format!("\u{feff}WEB_PORT={port}\r\n{extra}"))
             .expect("a file");
     };
     let visit = || {

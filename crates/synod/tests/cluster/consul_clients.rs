@@ -1,7 +1,7 @@
 //! Patroni and OpenTofu on Consul's API.
 
 use crate::common::consul::{Consul, start_cluster};
-use crate::common::postgres::{as_its_user, programs};
+use crate::common::postgres::{as_postgres_user, programs};
 use crate::common::{free_ports, output, peers};
 use serde_json::json;
 use std::fs::File;
@@ -56,7 +56,7 @@ impl Patroni {
             let owned = Command::new("chown").args(["-R", "postgres"]).arg(home).status();
             assert!(owned.expect("chown runs").success());
         }
-        let mut command = as_its_user(&program);
+        let mut command = as_postgres_user(&program);
         command.arg("patroni.yml").current_dir(home).env("HOME", home).stdin(Stdio::null());
         command.stdout(log.try_clone().expect("a log")).stderr(log);
         Patroni { process: Some(Process::spawn(&mut command)), port: ports[0], programs, dir }
@@ -80,7 +80,7 @@ impl Patroni {
     /// Stops both as a crash would, so that Patroni cannot give up its lock.
     fn crash(&mut self) {
         if self.process.take().is_some() {
-            let mut stop = as_its_user(&self.programs.join("pg_ctl"));
+            let mut stop = as_postgres_user(&self.programs.join("pg_ctl"));
             stop.args(["stop", "-m", "immediate", "-D", "data"]).current_dir(self.dir.path());
             let _ = stop.output();
         }
@@ -154,7 +154,7 @@ fn tofu(dir: &Path, api: &Consul, args: &[&str]) -> Command {
 #[test]
 fn opentofu_keeps_and_locks_its_state() {
     let (cluster, apis) = start_cluster(3);
-    let dir = cluster.folder().join("tofu");
+    let dir = cluster.dir().join("tofu");
     std::fs::create_dir(&dir).expect("a directory");
     std::fs::write(dir.join("main.tf"), TOFU_CONFIG).expect("a configuration");
     let run = |node: usize, args: &[&str]| {

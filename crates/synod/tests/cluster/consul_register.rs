@@ -11,7 +11,7 @@ fn register_fails_unless_the_cluster_accepts() {
     let mut cluster = Cluster::start(1);
     let (at, ports) = (cluster.endpoints(), free_ports(2));
     let (front, pages) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
-    let dir = cluster.folder().join("registered").display().to_string();
+    let dir = cluster.dir().join("registered").display().to_string();
     let args = ["proxy", "--listen", &front, "--pages", &pages, "--register", &dir];
     let _proxy = Process(synod(&at, &args).spawn().expect("the proxy starts"));
     until("the proxy", || try_http(&pages, "GET", "/v1/agent/services", "", b"").is_ok());

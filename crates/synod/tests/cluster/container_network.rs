@@ -103,7 +103,7 @@ fn start_cluster(runc: &Path, busybox: &Path) -> Cluster {
         node.vars.push(("SYNOD_JOB_OFFER", format!("ports=5{index}00-5{index}99").into()));
     }
     cluster.start_all();
-    let layer = layer(&cluster.folder().join("image"), busybox);
+    let layer = layer(&cluster.dir().join("image"), busybox);
     let mut config = json!({
         "User": "33:33",
         "Cmd": ["/bin/sh", "-c", SERVER],

@@ -17,7 +17,7 @@ const OBJECTS: [&str; 2] = ["--listen-s3-urls", "http://127.0.0.1:0"];
 /// A Docker daemon with its own data directory and no networking. It is stopped on drop.
 struct Docker {
     engine: Child,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 /// Returns the path of a package's binary under `target/peers`.
@@ -36,16 +36,16 @@ fn path() -> String {
         program("containerd", "usr/bin/containerd"),
         program("runc", "usr/sbin/runc"),
     ];
-    let folders = all.iter().filter_map(|program| program.parent());
-    let folders = folders.map(|folder| folder.display().to_string());
+    let dirs = all.iter().filter_map(|program| program.parent());
+    let dirs = dirs.map(|dir| dir.display().to_string());
     let own = std::env::var("PATH").unwrap_or_default();
-    folders.chain([own]).collect::<Vec<_>>().join(":")
+    dirs.chain([own]).collect::<Vec<_>>().join(":")
 }
 
 impl Docker {
     fn start() -> Docker {
-        let folder = tempfile::tempdir().expect("a folder");
-        let at = |name: &str| folder.path().join(name).display().to_string();
+        let dir = tempfile::tempdir().expect("a directory");
+        let at = |name: &str| dir.path().join(name).display().to_string();
         let log = std::fs::File::create(at("log")).expect("a log");
         let engine = Command::new(program("docker.io", "usr/sbin/dockerd"))
             .args(["--data-root", &at("data"), "--exec-root", &at("exec"), "--pidfile", &at("pid")])
@@ -61,18 +61,18 @@ impl Docker {
             .stdout(Stdio::null())
             .stderr(log)
             .spawn();
-        let docker = Docker { engine: engine.expect("dockerd starts"), folder };
+        let docker = Docker { engine: engine.expect("dockerd starts"), dir };
         until("Docker", || docker.run(&["version"], Path::new("/dev/null")).status.success());
         docker
     }
 
     /// Runs a Docker command with a file as stdin.
     fn run(&self, args: &[&str], input: &Path) -> Output {
-        let socket = self.folder.path().join("socket");
+        let socket = self.dir.path().join("socket");
         Command::new(program("docker.io", "usr/bin/docker"))
             .args(args)
             .env("DOCKER_HOST", format!("unix://{}", socket.display()))
-            .env("DOCKER_CONFIG", self.folder.path().join("config"))
+            .env("DOCKER_CONFIG", self.dir.path().join("config"))
             .env("no_proxy", "*")
             .stdin(std::fs::File::open(input).expect("an input"))
             .output()
@@ -90,7 +90,7 @@ impl Docker {
     fn login(&self, cluster: &Cluster) -> String {
         let keys = Aws::of(cluster).keys;
         let registry = url(cluster, 0).trim_start_matches("http://").to_owned();
-        let password = self.folder.path().join("password");
+        let password = self.dir.path().join("password");
         std::fs::write(&password, &keys[1].1).expect("a file");
         let args = ["login", "--username", &keys[0].1, "--password-stdin", &registry];
         let output = self.run(&args, &password);
@@ -100,13 +100,13 @@ impl Docker {
 
     /// Builds a busybox image with these extra Dockerfile lines.
     fn build(&self, name: &str, lines: &str) {
-        let folder = self.folder.path().join("image");
-        std::fs::create_dir_all(&folder).expect("a folder");
+        let dir = self.dir.path().join("image");
+        std::fs::create_dir_all(&dir).expect("a directory");
         let busybox = program("busybox-static", "bin/busybox");
-        std::fs::copy(busybox, folder.join("busybox")).expect("a file");
+        std::fs::copy(busybox, dir.join("busybox")).expect("a file");
         let head = "FROM scratch\nCOPY busybox /bin/busybox\nCOPY busybox /bin/sh\n";
-        std::fs::write(folder.join("Dockerfile"), format!("{head}{lines}")).expect("a file");
-        self.does(&["build", "--quiet", "--tag", name, &folder.display().to_string()]);
+        std::fs::write(dir.join("Dockerfile"), format!("{head}{lines}")).expect("a file");
+        self.does(&["build", "--quiet", "--tag", name, &dir.display().to_string()]);
     }
 }
 
@@ -182,14 +182,14 @@ fn image_runs_as_service_and_is_updated() {
              CMD [\"/bin/sh\", \"-c\", \"echo $VERSION $(busybox id -u) > /tmp/index.html; \
              exec busybox httpd -f -p 127.0.0.1:$PORT -h /tmp\"]\n"
         );
-        let folder = docker.folder.path().join("image");
-        std::fs::create_dir_all(folder.join("tmp")).expect("a folder");
-        std::fs::write(folder.join("passwd"), "web:x:33:34::/srv:/bin/sh\n").expect("a file");
+        let dir = docker.dir.path().join("image");
+        std::fs::create_dir_all(dir.join("tmp")).expect("a directory");
+        std::fs::write(dir.join("passwd"), "web:x:33:34::/srv:/bin/sh\n").expect("a file");
         let image = format!("{registry}/shop:{version}");
         docker.build(&image, &format!("COPY --chown=33:34 tmp /tmp\n{lines}"));
         docker.does(&["push", &image]);
     };
-    let well = |args: &[&str]| {
+    let run_ok = |args: &[&str]| {
         let output = run(&at, args);
         assert!(output.status.success(), "{args:?}: {}", text(&output.stderr));
         text(&output.stdout)
@@ -201,13 +201,16 @@ fn image_runs_as_service_and_is_updated() {
     refused(&["deploy", "shop", "--image", "shop:1"], "docker push");
     refused(&["deploy", "shop", "--image", "docker.io/library/nginx"], "another registry");
     web("1");
-    let said = well(&["deploy", "shop", "--image", "shop:1", "--count", "3"]);
-    assert_eq!(said, "shop: 3 instances are well, at n0, n1, n2\n");
+    let printed = run_ok(&["deploy", "shop", "--image", "shop:1", "--count", "3"]);
+    assert_eq!(printed, "shop: 3 instances are well, at n0, n1, n2\n");
     let answers = || -> Vec<String> {
         let listed = text(&run(&at, &["service", "list", "shop", "--output", "json"]).stdout);
         let ports = listed.split("\"address\"").skip(1).filter_map(|rest| rest.split('"').nth(1));
         let get = |address: &str| try_http(address, "GET", "/", "", b"").map(|got| got.1);
-        ports.filter_map(|address| get(address).ok()).map(|said| said.trim().to_owned()).collect()
+        ports
+            .filter_map(|address| get(address).ok())
+            .map(|printed| printed.trim().to_owned())
+            .collect()
     };
     until("the first version", || answers() == ["1 33", "1 33", "1 33"]);
     // A restarted node adopts its running container.
@@ -223,14 +226,14 @@ fn image_runs_as_service_and_is_updated() {
     // Moving the tag to another image does not change the deployed version.
     docker.does(&["tag", &format!("{registry}/shop:2"), &format!("{registry}/shop:1")]);
     docker.does(&["push", &format!("{registry}/shop:1")]);
-    well(&["deploy", "shop", "--count", "2"]);
+    run_ok(&["deploy", "shop", "--count", "2"]);
     until("the same version", || answers() == ["1 33", "1 33"]);
-    well(&["deploy", "shop", "--image", "shop:2"]);
+    run_ok(&["deploy", "shop", "--image", "shop:2"]);
     until("the second version", || answers() == ["2 33", "2 33"]);
-    well(&["job", "revert", "shop"]);
+    run_ok(&["job", "revert", "shop"]);
     until("the first version again", || answers() == ["1 33", "1 33"]);
     refused(&["deploy", "shop", "--command", "nothing"], "image shop:1: exec: \"nothing\"");
-    well(&["job", "stop", "shop"]);
+    run_ok(&["job", "stop", "shop"]);
     until("its end", || answers().is_empty() && left(&cluster).is_empty());
 }
 
@@ -241,10 +244,10 @@ fn container_job_has_resource_limits_and_private_files() {
     let image = format!("{registry}/tools:1");
     docker.build(&image, "ENV GREETING=hello\nENTRYPOINT [\"/bin/sh\", \"-c\"]\n");
     docker.does(&["push", &image]);
-    let job = |more: &[&str], script: &str| {
+    let job = |extra: &[&str], script: &str| {
         let output = run(
             &at,
-            &[&["job", "run", "--image", "tools:1"], more, &["--command", script]].concat(),
+            &[&["job", "run", "--image", "tools:1"], extra, &["--command", script]].concat(),
         );
         (output.status.code(), text(&output.stdout), text(&output.stderr))
     };

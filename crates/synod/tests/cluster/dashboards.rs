@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use synod_testkit::scaled;
 
 const SETTINGS: [&str; 2] = ["--monitor-scrape-ms", "200"];
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -71,7 +71,7 @@ fn load(cluster: &Cluster) {
 }
 
 /// Runs a range query over the last 30 seconds, and returns the number of series or the error.
-fn ask(cluster: &Cluster, query: &str) -> Result<usize, String> {
+fn range_query(cluster: &Cluster, query: &str) -> Result<usize, String> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let now = now.expect("after 1970").as_secs_f64();
     let mut form = form_urlencoded::Serializer::new(String::new());
@@ -92,9 +92,9 @@ fn ask(cluster: &Cluster, query: &str) -> Result<usize, String> {
 fn has_data(cluster: &Cluster, query: &str) {
     let begun = Instant::now();
     loop {
-        match ask(cluster, query) {
+        match range_query(cluster, query) {
             Err(why) => panic!("{query}: {why}"),
-            Ok(0) => assert!(begun.elapsed() < scaled(PATIENCE), "{query} finds nothing"),
+            Ok(0) => assert!(begun.elapsed() < scaled(WAIT_TIMEOUT), "{query} finds nothing"),
             Ok(_) => return,
         }
         little(cluster);
@@ -149,7 +149,7 @@ fn every_dashboard_query_returns_data() {
                     .replace("$__rate_interval", "10s");
                 queries += 1;
                 if MAY_BE_EMPTY.iter().any(|part| query.contains(part)) {
-                    ask(&cluster, &query).unwrap_or_else(|why| panic!("{query}: {why}"));
+                    range_query(&cluster, &query).unwrap_or_else(|why| panic!("{query}: {why}"));
                 } else {
                     has_data(&cluster, &query);
                 }

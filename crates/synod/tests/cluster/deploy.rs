@@ -32,12 +32,12 @@ class Web(http.server.BaseHTTPRequestHandler):
     def log_message(self, *args): pass
 http.server.ThreadingHTTPServer(('127.0.0.1', int(os.environ['PORT'])), Web).serve_forever()";
 
-fn deploy(at: &str, version: &str, more: &[&str]) -> Output {
+fn deploy(at: &str, version: &str, extra_args: &[&str]) -> Output {
     let command = ["--command", "python3", "-c", WEB, version];
-    run(at, &[&["deploy", "web", "--check-path", "/up"], more, &command].concat())
+    run(at, &[&["deploy", "web", "--check-path", "/up"], extra_args, &command].concat())
 }
 
-fn well(output: &Output) -> String {
+fn assert_success(output: &Output) -> String {
     let (out, err) = (text(&output.stdout), text(&output.stderr));
     assert!(output.status.success(), "{out}{err}");
     out
@@ -86,13 +86,13 @@ pub fn served_by(nodes: usize) -> (Cluster, String, Process) {
 fn rolling_update_under_load_drops_no_requests() {
     let (mut cluster, front, _proxy) = served();
     let at = cluster.endpoints();
-    let said = well(&deploy(&at, "v1", &["--count", "3"]));
-    assert_eq!(said, "web: 3 instances are well, at n0, n1, n2\n");
+    let printed = assert_success(&deploy(&at, "v1", &["--count", "3"]));
+    assert_eq!(printed, "web: 3 instances are well, at n0, n1, n2\n");
     let get = || try_http(&front, "GET", "/web/", "", b"").map_or(String::new(), |got| got.1);
     // Collects the responses of all instances, without their PIDs.
     let seen = || -> BTreeSet<String> {
         let nodes = (0..6).map(|_| get());
-        nodes.map(|said| said.rsplit_once(' ').unwrap_or_default().0.to_owned()).collect()
+        nodes.map(|printed| printed.rsplit_once(' ').unwrap_or_default().0.to_owned()).collect()
     };
     let all_serve = |version: &str| {
         let all: BTreeSet<String> = (0..3).map(|node| format!("{version} n{node}")).collect();
@@ -120,7 +120,7 @@ fn rolling_update_under_load_drops_no_requests() {
         stop.store(true, SeqCst);
         let lost: Vec<String> =
             clients.into_iter().chain([slow]).flat_map(|c| c.join().expect("a client")).collect();
-        well(&updated);
+        assert_success(&updated);
         let why = text(&bad.stderr);
         assert_eq!(bad.status.code(), Some(1), "{why}");
         assert!(why.contains("failed with exit code 7") && why.contains("no database"), "{why}");
@@ -138,16 +138,19 @@ fn rolling_update_under_load_drops_no_requests() {
     until("its end", || text(&run(&at, &["job", "status", "web"]).stdout).contains("by signal 9"));
     all_serve("v2");
 
-    well(&run(&at, &["job", "revert", "web"]));
+    assert_success(&run(&at, &["job", "revert", "web"]));
     all_serve("v1");
-    well(&run(&at, &["job", "revert", "web"]));
+    assert_success(&run(&at, &["job", "revert", "web"]));
     all_serve("v2");
 
-    assert_eq!(well(&run(&at, &["job", "scale", "web", "1"])), "web: 1 instance is well, at n0\n");
+    assert_eq!(
+        assert_success(&run(&at, &["job", "scale", "web", "1"])),
+        "web: 1 instance is well, at n0\n"
+    );
     let begun = get();
-    well(&run(&at, &["job", "restart", "web"]));
+    assert_success(&run(&at, &["job", "restart", "web"]));
     until("another process", || get() != begun && get().starts_with("v2 "));
-    well(&run(&at, &["job", "stop", "web"]));
+    assert_success(&run(&at, &["job", "stop", "web"]));
     let left = text(&run(&at, &["service", "list", "web"]).stdout);
     assert!(!left.contains("web/") && !left.contains('@'), "{left}");
     for i in 0..cluster.nodes.len() {
@@ -163,7 +166,7 @@ fn rolling_update_under_load_drops_no_requests() {
 fn unhealthy_service_is_diagnosed_among_unschedulable_jobs() {
     let cluster = Cluster::with_settings(1, &["--jobs"]);
     let at = cluster.endpoints();
-    let says = |line: &str| well(&run(&at, &line.split(' ').collect::<Vec<_>>()));
+    let says = |line: &str| assert_success(&run(&at, &line.split(' ').collect::<Vec<_>>()));
     until("its offer", || says("job nodes").contains("n0"));
     for i in 0..25 {
         says(&format!("job run --name a{i} --gpus 9 --anyway --detach --command true"));
@@ -187,23 +190,26 @@ fn unhealthy_service_is_diagnosed_among_unschedulable_jobs() {
 #[test]
 fn earlier_runs_keep_their_logs_and_version() {
     let cluster = Cluster::with_settings(1, &["--jobs"]);
-    let (at, once) = (cluster.endpoints(), cluster.folder().join("once"));
+    let (at, once) = (cluster.endpoints(), cluster.dir().join("once"));
     let script = format!(
         "if mkdir {} 2>&-; then echo begins; echo no database >&2; exit 3; fi; exec python3 -c \"$0\" $1",
         once.display()
     );
     until("its offer", || text(&run(&at, &["job", "nodes"]).stdout).contains("n0"));
     for version in ["v1", "v2"] {
-        well(&run(&at, &["deploy", "web", "--command", "sh", "-c", &script, WEB, version]));
+        assert_success(&run(
+            &at,
+            &["deploy", "web", "--command", "sh", "-c", &script, WEB, version],
+        ));
     }
     let earlier = run(&at, &["job", "logs", "web", "--earlier"]);
-    assert_eq!(well(&earlier), "begins\nno database\n");
+    assert_eq!(assert_success(&earlier), "begins\nno database\n");
     let failed = "before, at n0, as version 1: failed with exit code 3";
     assert!(text(&earlier.stderr).contains(&format!("web/0 {failed}")), "{earlier:?}");
-    let said = well(&run(&at, &["explain", "job", "web"]));
-    assert!(said.contains(failed), "{said}");
-    let mut extra = said.lines().filter(|line| line.starts_with("  task 1"));
-    assert!(extra.all(|line| line.contains("only for the update")), "{said}");
+    let printed = assert_success(&run(&at, &["explain", "job", "web"]));
+    assert!(printed.contains(failed), "{printed}");
+    let mut extra = printed.lines().filter(|line| line.starts_with("  task 1"));
+    assert!(extra.all(|line| line.contains("only for the update")), "{printed}");
     assert!(text(&run(&at, &["explain", "job"]).stderr).contains("`synod job list` has the names"));
 }
 
@@ -213,8 +219,8 @@ fn earlier_runs_keep_their_logs_and_version() {
 fn job_file_service_autoscales_and_survives_node_drain() {
     let (cluster, front, _proxy) = served();
     let at = cluster.endpoints();
-    let folder = cluster.nodes[0].dir.parent().expect("a folder").to_owned();
-    let (program, file) = (folder.join("web.py"), folder.join("shop.hcl"));
+    let dir = cluster.nodes[0].dir.parent().expect("a directory").to_owned();
+    let (program, file) = (dir.join("web.py"), dir.join("shop.hcl"));
     std::fs::write(&program, WEB).expect("a program");
     let job = format!(
         r#"
@@ -247,9 +253,9 @@ job "shop" {{
     std::fs::write(&file, job).expect("a file");
     let file = file.display().to_string();
     let greeting = ["file", "set", "shop/greeting", "hello", "--parents"];
-    well(&run(&at, &greeting));
-    let said = well(&run(&at, &["deploy", &file]));
-    assert!(said.starts_with("shop: 2 instances are well"), "{said}");
+    assert_success(&run(&at, &greeting));
+    let printed = assert_success(&run(&at, &["deploy", &file]));
+    assert!(printed.starts_with("shop: 2 instances are well"), "{printed}");
     let get = || {
         // The test client always sends the host name that the job file routes.
         try_http(&front, "GET", "/", "", b"").map_or(String::new(), |got| got.1)
@@ -270,14 +276,14 @@ job "shop" {{
         stop.store(true, SeqCst);
         let lost: Vec<String> =
             clients.into_iter().flat_map(|client| client.join().expect("a client")).collect();
-        assert!(well(&empty).starts_with("n1 is empty"), "{empty:?}");
+        assert!(assert_success(&empty).starts_with("n1 is empty"), "{empty:?}");
         assert!(!status.contains(" at n1 for") && status.contains("2 to 4 instances"), "{status}");
         assert_eq!(lost, Vec::<String>::new(), "of {}", answered.load(SeqCst));
     });
     // Redeploying keeps the current instance count.
-    let again = well(&run(&at, &["deploy", &file]));
+    let again = assert_success(&run(&at, &["deploy", &file]));
     assert!(again.starts_with("shop: 4 instances"), "{again}");
-    well(&run(&at, &["job", "drain", "n1", "--off"]));
+    assert_success(&run(&at, &["job", "drain", "n1", "--off"]));
     let unknown = run(&at, &["job", "drain", "n7"]);
     assert!(text(&unknown.stderr).contains("job nodes"), "{unknown:?}");
 }
@@ -287,26 +293,29 @@ job "shop" {{
 fn errors_trigger_rollback_and_latency_triggers_scaling() {
     let (cluster, front, _proxy) = served();
     let at = cluster.endpoints();
-    well(&deploy(&at, "serial", &[]));
+    assert_success(&deploy(&at, "serial", &[]));
     let get = || try_http(&front, "GET", "/web/", "", b"").map_or(String::new(), |got| got.1);
     until("an answer", || get().starts_with("serial "));
     let before = get();
-    let explained = || well(&run(&at, &["explain", "job", "web"]));
+    let explained = || assert_success(&run(&at, &["explain", "job", "web"]));
 
     let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
-        let _stops = Stops(&stop);
+        let _stops = SetOnDrop(&stop);
         (0..6).for_each(|_| drop(scope.spawn(|| load(&front, "/web/", &stop, &answered))));
         let broken = deploy(&at, "broken", &[]);
         let why = text(&broken.stderr);
         assert_eq!(broken.status.code(), Some(1), "{why}");
         assert!(why.contains("requests to it failed, and 0 of"), "{why}");
-        let told = explained();
-        assert!(told.contains("version 2 was given up") && told.contains("to version 1"), "{told}");
+        let reported = explained();
+        assert!(
+            reported.contains("version 2 was given up") && reported.contains("to version 1"),
+            "{reported}"
+        );
         until("the same process", || (0..4).all(|_| get() == before));
 
         let sized = ["deploy", "web", "--count", "1..2", "--latency", "100ms"];
-        well(&run(&at, &sized));
+        assert_success(&run(&at, &sized));
         until("its latency", || explained().contains("100 ms at most: they take"));
         let logs = || (0..3).map(|node| cluster.log(node)).collect::<String>();
         until("it grows", || logs().contains("2 instances, not 1: its latency is"));
@@ -315,9 +324,9 @@ fn errors_trigger_rollback_and_latency_triggers_scaling() {
 }
 
 /// Stops the load on drop, even if the test fails.
-pub struct Stops<'a>(pub &'a AtomicBool);
+pub struct SetOnDrop<'a>(pub &'a AtomicBool);
 
-impl Drop for Stops<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, SeqCst);
     }
@@ -336,7 +345,7 @@ fn runs(pid: &str) -> bool {
 /// Returns the PID that serves a service, or an empty string if there is none.
 fn process_of(front: &str, service: &str) -> String {
     match try_http(front, "GET", &format!("/{service}/"), "", b"") {
-        Ok((200, said)) => said.rsplit(' ').next().unwrap_or_default().to_owned(),
+        Ok((200, printed)) => printed.rsplit(' ').next().unwrap_or_default().to_owned(),
         _ => String::new(),
     }
 }
@@ -357,19 +366,19 @@ fn next_process(front: &str, service: &str, than: &str) -> String {
 fn service_keeps_running_while_its_node_restarts() {
     let (mut cluster, front, _proxy) = served_by(1);
     let at = cluster.endpoints();
-    well(&deploy(&at, "v1", &[]));
+    assert_success(&deploy(&at, "v1", &[]));
     // Each run locks a file, or creates a marker if another run holds the lock.
-    let (lock, twice) = (cluster.folder().join("lock"), cluster.folder().join("twice"));
+    let (lock, twice) = (cluster.dir().join("lock"), cluster.dir().join("twice"));
     let alone = "flock -n 9 || touch \"$1\"; exec python3 -c \"$2\" v1";
     let alone = format!("exec 9>\"$0\"; {alone}");
     let files = [&lock, &twice].map(|file| file.to_str().expect("a path"));
     let once = ["deploy", "alone", "--once", "--command", "sh", "-c", &alone];
-    well(&run(&at, &[&once[..], &files, &[WEB]].concat()));
+    assert_success(&run(&at, &[&once[..], &files, &[WEB]].concat()));
     let (web, mut alone) = (next_process(&front, "web", ""), next_process(&front, "alone", ""));
 
     let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
-        let stops = Stops(&stop);
+        let stops = SetOnDrop(&stop);
         let client = scope.spawn(|| load(&front, "/web/", &stop, &answered));
         for (round, signal) in ["-TERM", "-KILL"].into_iter().enumerate() {
             cluster.signal(0, signal);
@@ -396,7 +405,7 @@ fn service_keeps_running_while_its_node_restarts() {
     cluster.spawn(0);
     cluster.wait_node(0);
     let web = next_process(&front, "web", &web);
-    let status = well(&run(&at, &["job", "status", "web"]));
+    let status = assert_success(&run(&at, &["job", "status", "web"]));
     assert!(status.contains("ended by signal 10") && !status.contains("lost"), "{status}");
 
     cluster.signal(0, "-INT");
@@ -409,8 +418,11 @@ fn service_keeps_running_while_its_node_restarts() {
 fn quorum_loss_stops_only_at_most_once_services() {
     let (cluster, front, _proxy) = served();
     let at = cluster.endpoints();
-    well(&deploy(&at, "v1", &["--count", "3"]));
-    well(&run(&at, &["deploy", "alone", "--once", "--command", "python3", "-c", WEB, "v1"]));
+    assert_success(&deploy(&at, "v1", &["--count", "3"]));
+    assert_success(&run(
+        &at,
+        &["deploy", "alone", "--once", "--command", "python3", "-c", WEB, "v1"],
+    ));
     let of_alone = next_process(&front, "alone", "");
     let get = || try_http(&front, "GET", "/web/", "", b"").map_or(String::new(), |got| got.1);
     let seen = || -> BTreeSet<String> { (0..9).map(|_| get()).collect() };
@@ -451,34 +463,34 @@ fn tasks_survive_worker_upgrade_and_restart() {
     let listen = format!("127.0.0.1:{}", ports[1]);
     let offer = format!("ports={}-{}", ports[4], ports[5]);
     let (pages, dns) = (format!("127.0.0.1:{}", ports[3]), format!("127.0.0.1:{}", ports[2]));
-    let folder = cluster.folder().join("worker");
-    std::fs::create_dir_all(&folder).expect("a folder");
-    let log = folder.join("log");
+    let dir = cluster.dir().join("worker");
+    std::fs::create_dir_all(&dir).expect("a directory");
+    let log = dir.join("log");
     let worker =
         ["worker", "--name", "w", "--listen", &listen, "--job-offer", &offer, "--data-dir"];
     let start = || {
         let log = std::fs::File::options().create(true).append(true).open(&log).expect("a file");
         let mut worker = synod(&at, &worker);
-        Process::spawn(worker.arg(&folder).stdout(Stdio::null()).stderr(log))
+        Process::spawn(worker.arg(&dir).stdout(Stdio::null()).stderr(log))
     };
-    let told = || std::fs::read_to_string(&log).unwrap_or_default();
+    let reported = || std::fs::read_to_string(&log).unwrap_or_default();
     let mut worker = start();
     let mut proxy = synod(&at, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
     let _proxy = proxy.stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Process);
     until("the worker", || text(&run(&at, &["job", "nodes"]).stdout).starts_with("w "));
-    well(&deploy(&at, "v1", &[]));
+    assert_success(&deploy(&at, "v1", &[]));
     let get = || try_http(&front, "GET", "/web/", "", b"").map_or(String::new(), |got| got.1);
     until("an answer", || get().starts_with("v1 w "));
     let before = get();
 
     let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
-    let gate = folder.join("gate");
+    let gate = dir.join("gate");
     let script =
         format!("echo begins; until [ -e {} ]; do sleep 0.1; done; exit 3", gate.display());
     let command =
         ["job", "run", "--name", "batch", "--cores", "0.1", "--command", "sh", "-c", &script];
     std::thread::scope(|scope| {
-        let _stops = Stops(&stop);
+        let _stops = SetOnDrop(&stop);
         let client = scope.spawn(|| load(&front, "/web/", &stop, &answered));
         let batch = scope.spawn(|| run(&at, &command));
         until("its output", || text(&run(&at, &["job", "logs", "batch"]).stdout) == "begins\n");
@@ -490,7 +502,7 @@ fn tasks_survive_worker_upgrade_and_restart() {
                 worker.0.wait().expect("its end");
                 worker = start();
             }
-            until("both tasks", || told().matches("goes on at w").count() == 2 * round);
+            until("both tasks", || reported().matches("goes on at w").count() == 2 * round);
             // Longer than the TTL of any session.
             std::thread::sleep(Duration::from_secs(8));
         }
@@ -507,26 +519,28 @@ fn tasks_survive_worker_upgrade_and_restart() {
     assert!(logs.contains("begins"), "a node reads what a worker keeps: {logs}");
     // The adopted service can still be managed.
     let first = process_of(&front, "web");
-    well(&run(&at, &["job", "restart", "web"]));
-    until("one instance", || well(&run(&at, &["service", "list", "web"])).lines().count() == 1);
+    assert_success(&run(&at, &["job", "restart", "web"]));
+    until("one instance", || {
+        assert_success(&run(&at, &["service", "list", "web"])).lines().count() == 1
+    });
     let second = next_process(&front, "web", &first);
 
     let other = ["worker", "--name", "x", "--listen", "127.0.0.1:0", "--data-dir"];
-    let other = synod(&at, &other).arg(&folder).output().expect("it runs");
+    let other = synod(&at, &other).arg(&dir).output().expect("it runs");
     assert!(text(&other.stderr).contains("another process runs jobs in"), "{other:?}");
 
     signal(worker.0.id(), "-TERM");
     worker.0.wait().expect("its end");
-    let grants = || well(&run(&at, &["get", "--prefix", "synod/job/grant/"]));
+    let grants = || assert_success(&run(&at, &["get", "--prefix", "synod/job/grant/"]));
     assert!(grants().contains("web/0"), "its place waits for the worker");
     until("its place is lost", || grants().is_empty());
     assert!(runs(&second));
     let worker = start();
-    until("its end", || !runs(&second) && told().contains("was away for too long"));
+    until("its end", || !runs(&second) && reported().contains("was away for too long"));
     let third = next_process(&front, "web", &second);
 
     // Without the worker's data directory, no worker could adopt the task.
     drop(worker);
-    std::fs::remove_dir_all(&folder).expect("removed");
+    std::fs::remove_dir_all(&dir).expect("removed");
     until("its end", || !runs(&third));
 }

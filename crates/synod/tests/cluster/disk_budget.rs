@@ -70,7 +70,7 @@ fn other_disk_users_leave_space_for_the_journal() {
         let tasks = std::fs::read_dir(cluster.nodes[0].dir.join("jobs")).expect("tasks").flatten();
         let name = format!("chatty-{round}-0.");
         let task = { tasks }.find(|task| task.file_name().to_string_lossy().starts_with(&name));
-        let files = std::fs::read_dir(task.expect("a task").path()).expect("a folder").flatten();
+        let files = std::fs::read_dir(task.expect("a task").path()).expect("a directory").flatten();
         files.filter(|file| file.file_name().to_string_lossy().starts_with("std")).count()
     };
     assert!(output(0) == 0 && output(8) > 0, "{} and {} files", output(0), output(8));
@@ -102,7 +102,7 @@ fn other_disk_users_leave_space_for_the_journal() {
 
 /// A compressed layer with busybox and a file of this size.
 fn layer(busybox: &Path, mib: u64) -> Vec<u8> {
-    let root = tempfile::tempdir().expect("a folder");
+    let root = tempfile::tempdir().expect("a directory");
     std::fs::copy(busybox, root.path().join("busybox")).expect("a copy");
     let filler = std::fs::File::create(root.path().join("filler")).expect("a file");
     filler.set_len(mib << 20).expect("a sparse file");

@@ -25,9 +25,9 @@ while :; do sleep 0.05; done
 struct Candidate(Child);
 
 impl Candidate {
-    fn start(at: &str, log: &Path, name: &str, more: &[&str]) -> Candidate {
+    fn start(at: &str, log: &Path, name: &str, extra: &[&str]) -> Candidate {
         let args =
-            [&["elect", "boss", "--owner", name, "--ttl", "2"], more, &["--", "sh", "-c", WORK]];
+            [&["elect", "boss", "--owner", name, "--ttl", "2"], extra, &["--", "sh", "-c", WORK]];
         let mut command = synod(at, &args.concat());
         command.env("LOG", log).env("NAME", name).stdout(Stdio::null()).stderr(Stdio::null());
         Candidate(command.spawn().expect("it starts"))
@@ -83,7 +83,7 @@ fn client_election_example_runs() {
 #[test]
 fn healthy_higher_priority_candidate_preempts_leader() {
     let cluster = Cluster::start(3);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let (log, well) = (dir.path().join("log"), dir.path().join("well"));
     let led = || leaders(&log);
     let mut low = Candidate::start(&at, &log, "low", &["--priority", "1"]);
@@ -156,8 +156,8 @@ fn client_campaigns_proclaims_and_gets_stop_reasons() {
             tokio::time::sleep(Duration::from_millis(300)).await;
             let sequencer = won.sequencer().to_string();
             let resign = v1::ElectionResignRequest { sequencer };
-            let mut office = ElectionClient::new(cluster.channel(0));
-            office.resign(resign).await.expect("it led");
+            let mut elections = ElectionClient::new(cluster.channel(0));
+            elections.resign(resign).await.expect("it led");
         };
         let deposed = tokio::time::timeout(scaled(Duration::from_secs(10)), deposed);
         let (deposed, ()) = tokio::join!(deposed, taken);
@@ -185,7 +185,7 @@ fn client_campaigns_proclaims_and_gets_stop_reasons() {
 #[test]
 fn forwarded_signal_does_not_end_candidacy() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let (log, well) = (dir.path().join("log"), dir.path().join("well"));
     std::fs::write(&well, "").expect("a file");
     let check = format!("exec:test -e {}", well.display());

@@ -134,7 +134,7 @@ fn lock_and_election(ctl: &Ctl) {
 }
 
 fn maintenance(ctl: &Ctl, cluster: &Cluster) {
-    let file = cluster.folder().join("snapshot.db");
+    let file = cluster.dir().join("snapshot.db");
     let file = file.to_string_lossy().into_owned();
     let one = Ctl { program: ctl.program, endpoints: cluster.endpoint(0) };
     one.run(&["snapshot", "save", &file]);

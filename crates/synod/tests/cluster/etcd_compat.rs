@@ -22,7 +22,7 @@ impl Member {
         number: usize,
         peers: &[String],
         clients: &str,
-        more: &[String],
+        extra: &[String],
     ) -> Member {
         let all: Vec<String> =
             peers.iter().enumerate().map(|(n, url)| format!("n{n}={url}")).collect();
@@ -34,7 +34,7 @@ impl Member {
             .args(["--listen-client-urls", clients, "--advertise-client-urls", clients])
             .args(["--listen-peer-urls", &peers[number]])
             .args(["--initial-advertise-peer-urls", &peers[number]])
-            .args(more)
+            .args(extra)
             .stdin(Stdio::null())
             .stderr(std::fs::File::create(&log).expect("a log"))
             .spawn();
@@ -48,7 +48,7 @@ impl Member {
 
 #[test]
 fn serves_http_and_https_on_one_port_and_unix_socket() {
-    let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(3));
+    let (dir, ports) = (tempfile::tempdir().expect("a directory"), free_ports(3));
     let socket = format!("unix://{}", dir.path().join("socket").display());
     let [plain, secure] = ["http", "https"].map(|how| format!("{how}://127.0.0.1:{}", ports[0]));
     let tls =
@@ -76,9 +76,9 @@ fn serves_http_and_https_on_one_port_and_unix_socket() {
     let member = Member::start(dir.path(), 0, &peers, &clients, &tls);
     until("a member", || member.has_logged(READY));
     assert!(text(&run(&plain, &["status"]).stdout).to_lowercase().contains("zab"));
-    let add = |port: u16, more: &[&str]| {
+    let add = |port: u16, extra: &[&str]| {
         let at = format!("--peer-urls=http://127.0.0.1:{port}");
-        ctl(&[&["--endpoints", &plain, "member", "add", "new", &at], more].concat())
+        ctl(&[&["--endpoints", &plain, "member", "add", "new", &at], extra].concat())
     };
     assert!(add(ports[2], &[]).0);
     let (ok, _, err) = add(1, &["--learner"]);
@@ -87,7 +87,7 @@ fn serves_http_and_https_on_one_port_and_unix_socket() {
 
 #[test]
 fn readiness_requires_quorum_that_accepts_peer_certificate() {
-    let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(4));
+    let (dir, ports) = (tempfile::tempdir().expect("a directory"), free_ports(4));
     let peers = [0, 1].map(|n| format!("https://127.0.0.1:{}", ports[n]));
     let start = |number: usize, names: &str| {
         let files = [

@@ -71,7 +71,7 @@ fn restore_and_compact(ours: &str, file: &str) {
 #[test]
 fn exports_pass_bbolt_check_and_etcd_compaction() {
     let cluster = Cluster::start(1);
-    let (ours, file) = (cluster.endpoint(0), cluster.folder().join("etcd.db"));
+    let (ours, file) = (cluster.endpoint(0), cluster.dir().join("etcd.db"));
     let file = file.to_str().expect("a path");
     let mut written = 0;
     for leaves in (1..=300).chain(FULL - 1..=FULL + 2).chain([FULL + FANOUT + 1]) {
@@ -88,7 +88,7 @@ fn exports_pass_bbolt_check_and_etcd_compaction() {
 #[test]
 fn roles_with_long_names_are_exported() {
     let cluster = Cluster::start(1);
-    let (ours, file) = (cluster.endpoint(0), cluster.folder().join("etcd.db"));
+    let (ours, file) = (cluster.endpoint(0), cluster.dir().join("etcd.db"));
     let file = file.to_str().expect("a path");
     ctl(&ours, &["put", "k", "v"]);
     let names = ["a", "b", "c", "d", "e"].map(|letter| letter.repeat(3_000));

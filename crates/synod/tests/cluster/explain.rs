@@ -13,7 +13,7 @@ mod timeline;
 use crate::common::load::Load;
 use crate::common::shell::{run, text, until};
 use crate::common::{Cluster, output};
-use faults::{FAULTS, Fault, USUAL};
+use faults::{DEFAULT_CASES, FAULTS, Fault};
 use harness::Stage;
 use serde_json::Value;
 use std::path::Path;
@@ -24,7 +24,7 @@ use synod_testkit::skip;
 const RIGHT: f64 = 0.9;
 
 /// Runs a command and parses its JSON output.
-fn told(endpoints: &str, args: &[&str]) -> Value {
+fn run_json(endpoints: &str, args: &[&str]) -> Value {
     let done = run(endpoints, &[args, &["--output", "json"]].concat());
     serde_json::from_slice(&done.stdout)
         .unwrap_or_else(|_| panic!("{args:?}: {}", text(&done.stderr)))
@@ -40,7 +40,7 @@ fn stop(cluster: &mut Cluster, node: usize) {
 fn injected_faults_are_diagnosed() {
     let asked = std::env::var("SYNOD_FAULTS").unwrap_or_default();
     let is_asked = |fault: &&Fault| match &asked[..] {
-        "" => USUAL.contains(&fault.name),
+        "" => DEFAULT_CASES.contains(&fault.name),
         "all" => true,
         names => names.split(',').any(|name| fault.name.contains(name)),
     };
@@ -88,11 +88,11 @@ fn injected_faults_are_diagnosed() {
 #[test]
 #[ignore = "interactive: a person reads the console"]
 fn person_diagnoses_faults_from_the_console() {
-    let folder = std::env::var("SYNOD_GUESSES").expect("SYNOD_GUESSES names a folder");
-    let folder = Path::new(&folder);
+    let temp_dir = std::env::var("SYNOD_GUESSES").expect("SYNOD_GUESSES names a folder");
+    let temp_dir = Path::new(&temp_dir);
     let mut stage = Stage::new();
     let load = Load::start(&stage.cluster, Duration::from_millis(50));
-    let mut told = String::new();
+    let mut printed = String::new();
     let mut left: Vec<&Fault> = FAULTS.iter().collect();
     for round in 1..=8 {
         let (before, _) = stage.verdict(false);
@@ -104,25 +104,25 @@ fn person_diagnoses_faults_from_the_console() {
         (fault.make)(&mut stage);
         // Wait for the fault to become visible.
         std::thread::sleep(Duration::from_secs(15));
-        let well = [stage.other, stage.follower, stage.leader];
+        let healthy_nodes = [stage.other, stage.follower, stage.leader];
         let answers = |i: &usize| stage.cluster.status(*i).is_some();
-        let at = well.into_iter().find(answers).unwrap_or(stage.other);
+        let at = healthy_nodes.into_iter().find(answers).unwrap_or(stage.other);
         let console = format!("{round} http://{}/console\n", stage.cluster.endpoint(at));
-        std::fs::write(folder.join("console"), console).expect("written");
+        std::fs::write(temp_dir.join("console"), console).expect("written");
         let guess = loop {
-            if let Ok(guess) = std::fs::read_to_string(folder.join("guess")) {
+            if let Ok(guess) = std::fs::read_to_string(temp_dir.join("guess")) {
                 break guess;
             }
             std::thread::sleep(Duration::from_millis(200));
         };
-        std::fs::remove_file(folder.join("console")).expect("removed");
-        std::fs::remove_file(folder.join("guess")).expect("removed");
+        std::fs::remove_file(temp_dir.join("console")).expect("removed");
+        std::fs::remove_file(temp_dir.join("guess")).expect("removed");
         let place = stage.place(fault.place);
-        told += &format!("{}, {} {place}: {}\n", fault.name, fault.cause, guess.trim());
+        printed += &format!("{}, {} {place}: {}\n", fault.name, fault.cause, guess.trim());
         (fault.mend)(&mut stage);
     }
     drop(load.finish());
-    std::fs::write(folder.join("faults"), told).expect("written");
+    std::fs::write(temp_dir.join("faults"), printed).expect("written");
 }
 
 #[test]
@@ -148,12 +148,14 @@ fn doctor_warns_of_old_revisions_before_quota_is_exhausted() {
     let cluster = Cluster::with_settings(1, &["--quota-bytes", "1000000"]);
     let (at, value) = (cluster.endpoints(), "x".repeat(90_000));
     (0..10).for_each(|_| assert!(run(&at, &["put", "one", &value]).status.success()));
-    let warned = || told(&at, &["doctor"])["warnings"].to_string();
+    let warned = || run_json(&at, &["doctor"])["warnings"].to_string();
     let before = warned();
     assert!(before.contains("are old versions") && before.contains("costs no data"), "{before}");
     until("the quota to be used up", || !run(&at, &["put", "one", &value]).status.success());
-    until("its verdict", || told(&at, &["explain"])["incidents"][0]["cause"] == "quota used up");
-    let remedy = told(&at, &["explain"])["incidents"][0]["remedy"].to_string();
+    until("its verdict", || {
+        run_json(&at, &["explain"])["incidents"][0]["cause"] == "quota used up"
+    });
+    let remedy = run_json(&at, &["explain"])["incidents"][0]["remedy"].to_string();
     let (compact, delete) = (remedy.find("compact"), remedy.find("delete"));
     assert!(compact.is_some() && (delete.is_none() || compact < delete), "{remedy}");
     assert!(run(&at, &["compact", "11"]).status.success());
@@ -164,14 +166,14 @@ fn doctor_warns_of_old_revisions_before_quota_is_exhausted() {
 #[test]
 fn alert_on_one_node_is_visible_from_others() {
     let mut cluster = Cluster::prepare(3, &[]);
-    let rules = cluster.folder().join("own.yml");
+    let rules = cluster.dir().join("own.yml");
     let rule = "groups:\n- name: own\n  interval: 1s\n  rules:\n  - alert: OnlyHere\n    expr: vector(1)\n";
     std::fs::write(&rules, rule).expect("written");
     (0..2).for_each(|i| cluster.spawn(i));
     cluster.spawn_with(2, &["--monitor-rules", rules.to_str().expect("a path")]);
     cluster.wait_ready();
     until("the alert at another node", || {
-        let all = told(&cluster.endpoint(0), &["alerts"]);
+        let all = run_json(&cluster.endpoint(0), &["alerts"]);
         let is_it =
             |alert: &Value| alert["labels"]["alertname"] == "OnlyHere" && alert["nodes"][0] == "n2";
         all["alerts"].as_array().is_some_and(|all| all.iter().any(is_it))

@@ -5,7 +5,7 @@
 mod example;
 
 use crate::common::postgres::{Postgres, programs};
-use crate::common::shell::{from_a_shell, text, until};
+use crate::common::shell::{foreground_command, text, until};
 use crate::common::{Cluster, block_on, fault_time};
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
@@ -22,7 +22,7 @@ const TTL: Duration = Duration::from_secs(2);
 
 fn start(programs: &std::path::Path, name: &'static str) -> Postgres {
     let server = Postgres::start(programs, name);
-    server.ask(&format!(
+    server.query_value(&format!(
         "CREATE TABLE account(money bigint); INSERT INTO account VALUES ({EACH}); \
          CREATE TABLE done(id text PRIMARY KEY)"
     ));
@@ -30,11 +30,11 @@ fn start(programs: &std::path::Path, name: &'static str) -> Postgres {
 }
 
 fn number(server: &Postgres, query: &str) -> i64 {
-    server.ask(query).parse().expect("a number")
+    server.query_value(query).parse().expect("a number")
 }
 
 fn resolve(endpoints: &str, name: &str, prefix: &str, at: &str) -> Command {
-    let mut synod = from_a_shell(env!("CARGO_BIN_EXE_synod"));
+    let mut synod = foreground_command(env!("CARGO_BIN_EXE_synod"));
     synod.args(["txn", "resolve", "--endpoints", endpoints, "--postgres", at, "--name", name]);
     synod.args(["--prefix", prefix]).stdin(Stdio::null());
     synod
@@ -72,7 +72,7 @@ fn transactions_across_two_postgres_servers_are_atomic() {
     let cluster = Cluster::start(3);
     let both = [start(&programs, "left"), start(&programs, "right")];
     let resolve = |server: &Postgres| {
-        let at = server.at();
+        let at = server.conninfo();
         resolver(&cluster.endpoints(), server.name, "outside/", &at)
     };
     let resolving: Vec<Process> = both.iter().map(resolve).collect();
@@ -90,7 +90,7 @@ fn transactions_across_two_postgres_servers_are_atomic() {
             // In every other transfer, the coordinator crashes after this many steps.
             let steps = if number % 2 == 0 { usize::MAX } else { number / 2 % 5 };
             for ((db, part), change) in both.iter().zip(&parts).zip([-1, 1]).take(steps) {
-                db.ask(&format!(
+                db.query_value(&format!(
                     "BEGIN; UPDATE account SET money = money + {change}; PREPARE TRANSACTION '{part}'"
                 ));
             }
@@ -155,7 +155,7 @@ fn resolver_leaves_uncertain_transactions_untouched() {
     };
     let prepare = |server: &Postgres, part: &str| {
         let row = format!("INSERT INTO done VALUES ('{part}')");
-        server.ask(&format!("BEGIN; {row}; PREPARE TRANSACTION '{part}'"));
+        server.query_value(&format!("BEGIN; {row}; PREPARE TRANSACTION '{part}'"));
     };
     let threads =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
@@ -167,26 +167,26 @@ fn resolver_leaves_uncertain_transactions_untouched() {
         prepare(&servers[0], &part);
         // Another transaction has its own marker under the default prefix.
         let other = session.outside("outside/").await.expect("it begins");
-        let (ended, said) = look("outside/", &at);
-        assert!(ended && said.contains(&format!("{part}: left alone")), "{said}");
-        let (ended, said) = look("pay/", &at);
-        assert!(ended && said.contains("waits for its decision"), "{said}");
+        let (ended, printed) = look("outside/", &at);
+        assert!(ended && printed.contains(&format!("{part}: left alone")), "{printed}");
+        let (ended, printed) = look("pay/", &at);
+        assert!(ended && printed.contains("waits for its decision"), "{printed}");
         assert!(payment.commit(Vec::new()).await.expect("an answer"), "nobody has touched it");
 
         // The standby lists no prepared transactions, which proves nothing.
         servers[0].kill();
-        let (ended, said) = look("pay/", &at);
-        assert!(!ended && said.contains("is a standby"), "{said}");
+        let (ended, printed) = look("pay/", &at);
+        assert!(!ended && printed.contains("is a standby"), "{printed}");
         servers[0].spawn();
         servers[0].wait();
         // Nor does an empty list from a different database.
-        servers[0].ask("CREATE DATABASE another");
-        let (ended, said) = look("pay/", &at.replace("dbname=postgres", "dbname=another"));
-        assert!(!ended && said.contains("this is not the database"), "{said}");
+        servers[0].query_value("CREATE DATABASE another");
+        let (ended, printed) = look("pay/", &at.replace("dbname=postgres", "dbname=another"));
+        assert!(!ended && printed.contains("this is not the database"), "{printed}");
         assert_eq!(left(&endpoints, "pay/").len(), 1, "the decision is there");
-        let (ended, said) = look("pay/", &at);
-        assert!(ended && said.contains("committed"), "{said}");
-        assert_eq!(servers[0].ask("SELECT id FROM done"), part);
+        let (ended, printed) = look("pay/", &at);
+        assert!(ended && printed.contains("committed"), "{printed}");
+        assert_eq!(servers[0].query_value("SELECT id FROM done"), part);
         assert!(left(&endpoints, "pay/").is_empty());
 
         // A transaction name in the old format does not identify its owner, so it is resolved only
@@ -200,7 +200,7 @@ fn resolver_leaves_uncertain_transactions_untouched() {
         until("a first look", || keys(&endpoints, "outside/").contains(&place));
         other.roll_back().await.expect("an answer");
         session.close().await.expect("it ends");
-        let names = || servers[0].ask("SELECT gid FROM pg_prepared_xacts");
+        let names = || servers[0].query_value("SELECT gid FROM pg_prepared_xacts");
         until("the end of what was seen", || names() == "synod-70-left");
         drop(resolving);
     });
@@ -217,7 +217,7 @@ struct Tally {
 
 impl Tally {
     /// Whether enough transfers ran for a meaningful result; the machine may be busy.
-    fn tells(&self) -> bool {
+    fn is_significant(&self) -> bool {
         self.committed.load(Ordering::Relaxed) > 5 && self.abandoned.load(Ordering::Relaxed) > 0
     }
 }
@@ -295,9 +295,9 @@ fn drive(
 }
 
 /// Stops the coordinators on drop, even if the test fails, because their threads are joined.
-struct Ends<'a>(&'a AtomicBool);
+struct SetOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Ends<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -323,9 +323,9 @@ fn atomicity_survives_database_coordinator_and_resolver_crashes() {
         for one in prefixes.into_iter().zip(&tallies) {
             scope.spawn(move || drive(endpoints, one, both, end));
         }
-        let _ends = Ends(end);
+        let _ends = SetOnDrop(end);
         let begun = Instant::now();
-        let is_enough = |after| after > fault_time() && tallies.iter().all(Tally::tells);
+        let is_enough = |after| after > fault_time() && tallies.iter().all(Tally::is_significant);
         while !is_enough(begun.elapsed()) && begun.elapsed() < 10 * fault_time() {
             let mut pause = |to| std::thread::sleep(Duration::from_millis(rng.between(0, to)));
             pause(1_500);
@@ -364,7 +364,7 @@ fn atomicity_survives_database_coordinator_and_resolver_crashes() {
     let receipts = keys(&endpoints, "receipt/");
     let receipts: BTreeSet<&str> = receipts.iter().filter_map(|r| r.split('/').nth(1)).collect();
     for [db, _] in &both {
-        let rows = db.ask("SELECT id FROM done");
+        let rows = db.query_value("SELECT id FROM done");
         let rows: BTreeSet<&str> = rows.lines().collect();
         let (half, undone) = (rows.difference(&receipts), receipts.difference(&rows));
         let (half, undone): (Vec<_>, Vec<_>) = (half.collect(), undone.collect());
@@ -372,6 +372,6 @@ fn atomicity_survives_database_coordinator_and_resolver_crashes() {
     }
     for (prefix, tally) in prefixes.iter().zip(&tallies) {
         until("the end of all decisions", || left(&endpoints, prefix).is_empty());
-        assert!(tally.tells(), "{prefix}: {tally:?}");
+        assert!(tally.is_significant(), "{prefix}: {tally:?}");
     }
 }

@@ -33,7 +33,7 @@ fn get(at: &str, path: &str) -> String {
 }
 
 /// Reads one node's per-peer metric about another node.
-fn told(cluster: &Cluster, by: usize, of: usize, name: &str) -> f64 {
+fn peer_metric(cluster: &Cluster, by: usize, of: usize, name: &str) -> f64 {
     let member = cluster.status(of).map_or(0, |s| s.header.expect("a header").member_id);
     let page = get(&cluster.endpoint(by), "/metrics");
     let begins = format!("{name}{{peer=\"{member:x}\"");
@@ -43,7 +43,7 @@ fn told(cluster: &Cluster, by: usize, of: usize, name: &str) -> f64 {
 }
 
 fn suspects(cluster: &Cluster, by: usize, of: usize) -> bool {
-    told(cluster, by, of, "synod_peer_suspected") == 1.0
+    peer_metric(cluster, by, of, "synod_peer_suspected") == 1.0
 }
 
 const PAIRS: [(usize, usize); 6] = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)];
@@ -59,7 +59,7 @@ fn partitioned_nodes_suspect_each_other() {
     let both = || suspects(&cluster, 0, 1) && suspects(&cluster, 1, 0);
     let after = within(limit, "they suspect each other", both);
     println!("suspected {after:?} after the cut");
-    assert!(told(&cluster, 0, 1, "synod_peer_phi") >= 8.0);
+    assert!(peer_metric(&cluster, 0, 1, "synod_peer_phi") >= 8.0);
     for (by, of) in [(2, 0), (2, 1), (0, 2), (1, 2)] {
         assert!(!suspects(&cluster, by, of), "{by} suspects {of}, whom it hears");
     }
@@ -93,7 +93,7 @@ fn resumed_node_does_not_suspect_its_peers() {
     within(limit, "all hear all", || PAIRS.iter().all(|(by, of)| !suspects(&cluster, *by, *of)));
     std::thread::sleep(Duration::from_secs(3));
     let member = cluster.status(paused).expect("it answers").header.expect("one").member_id;
-    let wrong = |of| told(&cluster, paused, of, "synod_peer_suspicions_total");
+    let wrong = |of| peer_metric(&cluster, paused, of, "synod_peer_suspicions_total");
     let before = (wrong(other), wrong(third));
     cluster.signal(paused, "-STOP");
     within(limit, "it is suspected", || {
@@ -137,10 +137,10 @@ impl Drop for Agent {
 
 /// Returns the numbers of active, healthy and registered instances.
 fn counts(at: &str) -> (u64, u64, u64) {
-    let (_, json, told) = synod(at, &["service", "health", "web", "--output", "json"]);
+    let (_, json, reported) = synod(at, &["service", "health", "web", "--output", "json"]);
     let line = json.lines().last().unwrap_or_default();
     let value: serde_json::Value =
-        serde_json::from_str(line).unwrap_or_else(|e| panic!("{json} {told}: {e}"));
+        serde_json::from_str(line).unwrap_or_else(|e| panic!("{json} {reported}: {e}"));
     let count = |name: &str| value[name].as_u64().expect("a number");
     (count("active"), count("healthy"), count("instances"))
 }
@@ -217,8 +217,8 @@ fn infrequent_renewals_within_ttl_are_not_suspected() {
             let _ = leases.lease_grant(grant).await;
             let once = tokio_stream::iter([pb::LeaseKeepAliveRequest { id: 77 }]);
             let answers = leases.lease_keep_alive(once).await.expect("an answer");
-            let told = answers.into_inner().message().await.expect("an answer").expect("one");
-            assert_eq!(told.ttl, 60);
+            let reported = answers.into_inner().message().await.expect("an answer").expect("one");
+            assert_eq!(reported.ttl, 60);
         });
     };
     renew();

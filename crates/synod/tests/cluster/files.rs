@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use synod_client::{Client, Error, Expect, FileEventKind, Session, SessionOptions, SetOptions};
 use synod_testkit::{Process, scaled};
 
-fn said(endpoints: &str, args: &[&str]) -> String {
+fn stdout_of(endpoints: &str, args: &[&str]) -> String {
     let output = run(endpoints, args);
     let failed = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{args:?}: {failed}");
@@ -53,18 +53,18 @@ fn file_commands_work() {
     let at = cluster.endpoints();
     refused(&at, &["file", "get", "a/b"], "there is no file");
     refused(&at, &["file", "set", "a/b", "x"], "no node above");
-    let first = said(&at, &["file", "set", "a/b", "hello", "--parents"]);
+    let first = stdout_of(&at, &["file", "set", "a/b", "hello", "--parents"]);
     let generation = first.strip_prefix("generation ").expect("its generation");
-    assert_eq!(said(&at, &["file", "get", "a/b"]), "hello");
-    let stat = said(&at, &["file", "get", "a/b", "--stat"]);
+    assert_eq!(stdout_of(&at, &["file", "get", "a/b"]), "hello");
+    let stat = stdout_of(&at, &["file", "get", "a/b", "--stat"]);
     // CRC-32C of "hello".
     assert!(stat.contains("9a71bb4c") && stat.contains(generation), "{stat}");
-    assert_eq!(said(&at, &["file", "list"]), "a");
-    assert_eq!(said(&at, &["file", "list", "a"]), "b");
+    assert_eq!(stdout_of(&at, &["file", "list"]), "a");
+    assert_eq!(stdout_of(&at, &["file", "list", "a"]), "b");
     refused(&at, &["file", "set", "a/b", "x", "--new"], "is there");
     refused(&at, &["file", "set", "a/b", "x", "--generation", "1"], "is of generation");
-    said(&at, &["file", "set", "a/b", "again", "--generation", generation]);
-    let json = said(&at, &["file", "--output", "json", "get", "a/b"]);
+    stdout_of(&at, &["file", "set", "a/b", "again", "--generation", generation]);
+    let json = stdout_of(&at, &["file", "--output", "json", "get", "a/b"]);
     let about: serde_json::Value = serde_json::from_str(&json).expect("JSON");
     assert_eq!((&about["contents"], &about["writes"]), (&"again".into(), &2.into()));
     assert_eq!(about["session"], serde_json::Value::Null);
@@ -74,7 +74,7 @@ fn file_commands_work() {
                 synod file set a/b fenced --sequencer $SYNOD_SEQUENCER && \
                 synod file list members && synod file get members/me --stat && \
                 echo $SYNOD_SEQUENCER";
-    let bin = std::path::Path::new(env!("CARGO_BIN_EXE_synod")).parent().expect("a folder");
+    let bin = std::path::Path::new(env!("CARGO_BIN_EXE_synod")).parent().expect("a directory");
     let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
     let mut lock = synod(&at, &["lock", "l", "--", "sh", "-c", held]);
     let output = lock.env("PATH", path).env("SYNOD_ENDPOINTS", &at).output().expect("it runs");
@@ -89,17 +89,17 @@ fn file_commands_work() {
     refused(&at, &[&late[..], &["--generation", "7"]].concat(), "there is no node");
     refused(&at, &[&late[..], &["--session", "7b"]].concat(), "there is no session");
     refused(&at, &["file", "get", "p"], "there is no file");
-    assert_eq!(said(&at, &["file", "get", "a/b"]), "fenced");
-    assert_eq!(said(&at, &["file", "list", "members"]), "");
+    assert_eq!(stdout_of(&at, &["file", "get", "a/b"]), "fenced");
+    assert_eq!(stdout_of(&at, &["file", "list", "members"]), "");
     refused(&at, &["file", "del", "a"], "has children");
-    said(&at, &["file", "del", "a/b"]);
+    stdout_of(&at, &["file", "del", "a/b"]);
     refused(&at, &["file", "del", "a/b"], "there is no node");
     let mut watch = synod(&at, &["file", "watch", "a", "--events", "2"]);
     let mut watch = Process::spawn(watch.stdout(Stdio::piped()));
     let mut events = BufReader::new(watch.0.stdout.take().expect("a pipe")).lines();
     let mut next = || events.next().expect("an event").expect("a line");
     assert!(next().contains(" begun "));
-    said(&at, &["file", "set", "a/c", ""]);
+    stdout_of(&at, &["file", "set", "a/c", ""]);
     assert!(next().contains(" child-added c"));
     assert!(watch.0.wait().expect("its end").success());
     // Key-value commands cannot modify files.
@@ -257,8 +257,8 @@ fn file_events_report_failover_and_continue() {
     cluster.wait_node(leader);
     cluster.kill(one);
     // That server may have become the leader meanwhile.
-    let told = Some(next()).filter(|told| *told != FileEventKind::FailedOver);
-    assert_eq!(told.unwrap_or_else(&mut next), FileEventKind::Begun);
+    let reported = Some(next()).filter(|reported| *reported != FileEventKind::FailedOver);
+    assert_eq!(reported.unwrap_or_else(&mut next), FileEventKind::Begun);
     let held = runtime.block_on(session.lock("n")).expect("nobody has it");
     let generation = runtime.block_on(files.lock_generation("n")).expect("an answer");
     assert_eq!(generation, Some(held.token()));
@@ -292,11 +292,11 @@ fn commands_skip_paused_member() {
     let mut order: Vec<String> = (0..3).map(|i| cluster.endpoint(i)).collect();
     order.rotate_left(still);
     let at = order.join(",");
-    said(&at, &["file", "set", "f", "x"]);
+    stdout_of(&at, &["file", "set", "f", "x"]);
     cluster.signal(still, "-STOP");
     let quick = |args: &[&str]| {
         let begun = Instant::now();
-        said(&at, args);
+        stdout_of(&at, args);
         assert!(
             begun.elapsed() < scaled(Duration::from_secs(3)),
             "{args:?}: {:?}",
@@ -319,13 +319,13 @@ fn watch_commands_fail_over_to_another_member() {
     let at = [one, other, leader].map(|i| cluster.endpoint(i)).join(",");
     let follow = |args: &[&str]| {
         let child = synod(&at, args).stdout(Stdio::piped()).spawn().expect("it starts");
-        Following::of(child)
+        FileWatcher::of(child)
     };
     let mut file = follow(&["file", "watch", "n"]);
     let mut boss = follow(&["elect", "boss"]);
     let word = |line: &str, n| line.split_whitespace().nth(n).unwrap_or_default().to_owned();
     assert_eq!(word(&file.line(), 1), "begun");
-    said(&at, &["elect", "boss", "first", "--", "true"]);
+    stdout_of(&at, &["elect", "boss", "first", "--", "true"]);
     assert_eq!(word(&boss.line(), 1), "-");
     assert_eq!(word(&boss.line(), 1), "first");
     // Losing the leader is reported. Losing the connected member moves the watch to another.
@@ -334,27 +334,27 @@ fn watch_commands_fail_over_to_another_member() {
     cluster.spawn(leader);
     cluster.wait_node(leader);
     cluster.kill(one);
-    until_word(&mut file, "begun");
-    said(&at, &["file", "set", "n", "x"]);
-    until_word(&mut file, "created");
-    said(&at, &["elect", "boss", "second", "--", "sleep", "1"]);
-    until_word(&mut boss, "second");
+    wait_for_word(&mut file, "begun");
+    stdout_of(&at, &["file", "set", "n", "x"]);
+    wait_for_word(&mut file, "created");
+    stdout_of(&at, &["elect", "boss", "second", "--", "sleep", "1"]);
+    wait_for_word(&mut boss, "second");
 }
 
 /// A command that streams output. It is killed on drop.
-struct Following {
+struct FileWatcher {
     child: std::process::Child,
     lines: std::sync::mpsc::Receiver<String>,
 }
 
-impl Following {
-    fn of(mut child: std::process::Child) -> Following {
+impl FileWatcher {
+    fn of(mut child: std::process::Child) -> FileWatcher {
         let out = BufReader::new(child.stdout.take().expect("its output"));
         let (tx, lines) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             out.lines().map_while(Result::ok).try_for_each(|line| tx.send(line))
         });
-        Following { child, lines }
+        FileWatcher { child, lines }
     }
 
     fn line(&mut self) -> String {
@@ -362,13 +362,13 @@ impl Following {
     }
 }
 
-impl Drop for Following {
+impl Drop for FileWatcher {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-fn until_word(following: &mut Following, word: &str) {
+fn wait_for_word(following: &mut FileWatcher, word: &str) {
     while !following.line().split_whitespace().any(|w| w == word) {}
 }

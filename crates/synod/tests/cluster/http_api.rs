@@ -101,9 +101,9 @@ fn unknown_json_fields_are_handled_like_etcd() {
         ("/v3/maintenance/alarm", r#"{"action":"DEACTIVATEE"}"#),
     ];
     for (path, request) in requests {
-        let (theirs, said) = http(&format!("127.0.0.1:{}", etcd.client), "POST", path, request);
+        let (theirs, printed) = http(&format!("127.0.0.1:{}", etcd.client), "POST", path, request);
         let (ours, answer) = http(&cluster.endpoint(0), "POST", path, request);
-        assert_eq!(ours, theirs, "{request}: {answer}, and etcd: {said}");
+        assert_eq!(ours, theirs, "{request}: {answer}, and etcd: {printed}");
     }
     let (_, got) = http(&cluster.endpoint(0), "POST", "/v3/kv/range", r#"{"key":"YQ=="}"#);
     assert!(got.contains(r#""version":"2""#), "{got}");
@@ -193,11 +193,11 @@ fn too_long_keys_are_refused_everywhere() {
     let key = "YWFh".repeat(70_000 / 3);
     let post = |path: &str, body: String| http(&at, "POST", path, &body);
     let long = format!(r#"{{"key":"{key}"}}"#);
-    let (status, said) = post("/v3/kv/put", long.clone());
-    assert!(status == 400 && said.contains("key is too long"), "{status}: {said}");
+    let (status, printed) = post("/v3/kv/put", long.clone());
+    assert!(status == 400 && printed.contains("key is too long"), "{status}: {printed}");
     let put = format!(r#"{{"success":[{{"request_put":{long}}}]}}"#);
-    let (status, said) = post("/v3/kv/txn", put);
-    assert!(status == 400 && said.contains("key is too long"), "{status}: {said}");
+    let (status, printed) = post("/v3/kv/txn", put);
+    assert!(status == 400 && printed.contains("key is too long"), "{status}: {printed}");
     for (path, body) in [
         ("/v3/kv/range", long.clone()),
         ("/v3/kv/range", format!(r#"{{"key":"YQ==","range_end":"{key}"}}"#)),
@@ -210,12 +210,12 @@ fn too_long_keys_are_refused_everywhere() {
             ),
         ),
     ] {
-        let (status, said) = post(path, body);
-        assert_eq!(status, 200, "{path}: {said}");
+        let (status, printed) = post(path, body);
+        assert_eq!(status, 200, "{path}: {printed}");
     }
     for path in ["/v3/lock/lock", "/v3/election/campaign", "/synod/v1/lock/acquire"] {
-        let (status, said) = post(path, format!(r#"{{"name":"{key}","value":"YQ=="}}"#));
-        assert!(status >= 400, "{path}: {said}");
+        let (status, printed) = post(path, format!(r#"{{"name":"{key}","value":"YQ=="}}"#));
+        assert!(status >= 400, "{path}: {printed}");
     }
     cluster.kill(0);
     cluster.spawn(0);

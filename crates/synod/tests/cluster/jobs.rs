@@ -49,14 +49,14 @@ fn runs_elsewhere(cluster: &Cluster, name: &str, than: Option<usize>, within: u6
 }
 
 /// Waits for a job's first output, and asserts that it equals this text.
-fn says_only(cluster: &Cluster, name: &str, wanted: &str) {
+fn assert_output(cluster: &Cluster, name: &str, wanted: &str) {
     let begun = Instant::now();
     loop {
         match done(cluster, &["logs", name]) {
-            said if said.is_empty() && begun.elapsed() < scaled(Duration::from_secs(10)) => {
+            printed if printed.is_empty() && begun.elapsed() < scaled(Duration::from_secs(10)) => {
                 std::thread::sleep(Duration::from_millis(20));
             }
-            said => return assert_eq!(said, wanted),
+            printed => return assert_eq!(printed, wanted),
         }
     }
 }
@@ -106,8 +106,8 @@ fn job_runs_and_oversized_job_reports_missing_resources() {
     for i in 0..3 {
         let at = cluster.endpoint(i);
         let logs = ["job", "logs", "hello", "--stderr", "--endpoints", &at];
-        let told = output(Path::new(env!("CARGO_BIN_EXE_synod")), &logs);
-        assert_eq!(told, (true, "aside\n".into(), String::new()));
+        let reported = output(Path::new(env!("CARGO_BIN_EXE_synod")), &logs);
+        assert_eq!(reported, (true, "aside\n".into(), String::new()));
         let page = common::http::try_http(&at, "GET", "/synod/job/logs?job=hello", "", b"");
         let page: Value = serde_json::from_str(&page.expect("an answer").1).expect("JSON");
         assert_eq!(
@@ -173,24 +173,24 @@ fn gpus_ports_and_licences_are_allocated_exclusively() {
     until_nodes_offer(&cluster, 1);
     let script = "echo $CUDA_VISIBLE_DEVICES $SYNOD_PORT_WEB $PORT";
     let all = ["run", "--cores", "0.1", "--memory", "64MiB", "--port", "web"];
-    let run = |more: &[&str], script: &str| {
-        done(&cluster, &[&all[..], more, &["--command", "sh", "-c", script]].concat())
+    let run = |extra: &[&str], script: &str| {
+        done(&cluster, &[&all[..], extra, &["--command", "sh", "-c", script]].concat())
     };
 
     done(&cluster, &["licence", "matlab", "1"]);
     let holds = ["--detach", "--name", "holder", "--gpus", "1", "--licence", "matlab"];
     run(&holds, &format!("{script}; sleep 600"));
     runs_elsewhere(&cluster, "holder", None, 10);
-    says_only(&cluster, "holder", &format!("0 {first} {first}\n"));
+    assert_output(&cluster, "holder", &format!("0 {first} {first}\n"));
     let share = ["--name", "a", "--gpu-share", "0.5", "--gpu-model", "v100", "--where", "rack=r7"];
     assert_eq!(run(&share, script), format!("1 {0} {0}\n", first + 1));
     assert_eq!(run(&["--name", "b"], script), format!("{0} {0}\n", first + 1), "it sees no GPU");
 
-    let told = done(&cluster, &["plan", "--gpus", "2", "--command", "true"]);
-    assert!(told.contains("2 GPUs needed, 1 GPU there, 1 GPU missing"), "{told}");
-    assert!(told.contains("held there by holder/0"), "{told}");
-    let told = done(&cluster, &["plan", "--licence", "matlab", "--command", "true"]);
-    assert!(told.contains("1 licence matlab needed, 0 licences matlab there"), "{told}");
+    let reported = done(&cluster, &["plan", "--gpus", "2", "--command", "true"]);
+    assert!(reported.contains("2 GPUs needed, 1 GPU there, 1 GPU missing"), "{reported}");
+    assert!(reported.contains("held there by holder/0"), "{reported}");
+    let reported = done(&cluster, &["plan", "--licence", "matlab", "--command", "true"]);
+    assert!(reported.contains("1 licence matlab needed, 0 licences matlab there"), "{reported}");
     let (ok, _, err) = job(&cluster, &["run", "--gpus", "3", "--command", "true"]);
     assert!(!ok && err.contains("3 GPUs needed, 2 GPUs there"), "{err}");
     let nodes: Value = serde_json::from_str(&done(&cluster, &["nodes", "--output", "json"]))
@@ -216,7 +216,7 @@ fn gpus_ports_and_licences_are_allocated_exclusively() {
 fn job_hold_reserves_resources_without_a_job() {
     let cluster = Cluster::with_settings(1, &["--jobs", "--job-offer", "gpus=V100"]);
     until_nodes_offer(&cluster, 1);
-    let file = cluster.folder().join("first");
+    let file = cluster.dir().join("first");
     let script = "echo $CUDA_VISIBLE_DEVICES $SYNOD_TOKEN >$0.new; mv $0.new $0; sleep 600";
     let endpoints = cluster.endpoints();
     let hold = ["job", "hold", "--endpoints", &endpoints, "--cores", "0.1", "--gpus", "1"];
@@ -232,10 +232,13 @@ fn job_hold_reserves_resources_without_a_job() {
         assert!(begun.elapsed() < scaled(Duration::from_secs(10)), "it holds nothing");
         std::thread::sleep(Duration::from_millis(20));
     }
-    let told = done(&cluster, &["plan", "--gpus", "1", "--command", "true"]);
-    assert!(told.contains("held there by a grant to first"), "{told}");
-    let told = done(&cluster, &["grants"]);
-    assert!(told.contains("first") && told.contains("at n0") && told.contains("GPU 0"), "{told}");
+    let reported = done(&cluster, &["plan", "--gpus", "1", "--command", "true"]);
+    assert!(reported.contains("held there by a grant to first"), "{reported}");
+    let reported = done(&cluster, &["grants"]);
+    assert!(
+        reported.contains("first") && reported.contains("at n0") && reported.contains("GPU 0"),
+        "{reported}"
+    );
     let (ok, _, err) =
         job(&cluster, &["hold", "--gpus", "1", "--wait", "1s", "--", "echo", "never"]);
     assert!(!ok && err.contains("no machine had room"), "{err}");
@@ -265,21 +268,24 @@ fn scheduler_respects_queues_and_preferences() {
     cluster.wait_ready();
     until_nodes_offer(&cluster, 2);
     let here = ["run", "--cores", "1", "--memory", "64MiB"];
-    let node = |more: &[&str]| {
+    let node = |extra: &[&str]| {
         let echo = ["--command", "sh", "-c", "echo $SYNOD_NODE"];
-        done(&cluster, &[&here[..], more, &echo].concat())
+        done(&cluster, &[&here[..], extra, &echo].concat())
     };
     // A node with a rare attribute is kept for tasks that want it.
     assert_eq!(node(&[]), "n0\n");
     assert_eq!(node(&["--prefer", "disk=ssd"]), "n1\n");
 
     done(&cluster, &["queue", "batch", "--max", "50%", "--weight", "2"]);
-    let told = done(&cluster, &["queue"]);
-    assert!(told.contains("batch") && told.contains("max 50 %"), "{told}");
+    let reported = done(&cluster, &["queue"]);
+    assert!(reported.contains("batch") && reported.contains("max 50 %"), "{reported}");
     let many = ["plan", "--queue", "batch", "--count", "4", "--memory", "64MiB"];
-    let told = done(&cluster, &[&many[..], &["--command", "true"]].concat());
-    assert!(told.contains("2 of 4 tasks would wait"), "{told}");
-    assert!(told.contains("queue batch has 50.0 % of the cluster, and may have 50 %"), "{told}");
+    let reported = done(&cluster, &[&many[..], &["--command", "true"]].concat());
+    assert!(reported.contains("2 of 4 tasks would wait"), "{reported}");
+    assert!(
+        reported.contains("queue batch has 50.0 % of the cluster, and may have 50 %"),
+        "{reported}"
+    );
     let (ok, _, err) = job(&cluster, &["queue", "batch", "--min", "60%"]);
     assert!(!ok && err.contains("min is at most max"), "{err}");
     end(cluster);
@@ -289,7 +295,7 @@ fn scheduler_respects_queues_and_preferences() {
 fn lost_node_tasks_are_rescheduled_without_overlap() {
     let mut cluster = Cluster::with_settings(3, &["--jobs"]);
     until_nodes_offer(&cluster, 3);
-    let file = cluster.folder().join("runs");
+    let file = cluster.dir().join("runs");
     // Each run checks whether an earlier run is alive, and records its own PID. A child in a
     // separate session counts too.
     let script = "for run in $(cat \"$0\" 2>/dev/null); do
@@ -299,11 +305,11 @@ fn lost_node_tasks_are_rescheduled_without_overlap() {
     let path = file.to_str().expect("a path");
     done(&cluster, &["run", "--detach", "--name", "long", "--command", "sh", "-c", script, path]);
     let first = runs_elsewhere(&cluster, "long", None, 10);
-    says_only(&cluster, "long", "begun\n");
+    assert_output(&cluster, "long", "begun\n");
 
     cluster.kill(first);
     let second = runs_elsewhere(&cluster, "long", Some(first), 10);
-    says_only(&cluster, "long", "begun\n");
+    assert_output(&cluster, "long", "begun\n");
 
     // A paused node cannot kill its own tasks.
     cluster.spawn(first);
@@ -312,7 +318,7 @@ fn lost_node_tasks_are_rescheduled_without_overlap() {
     cluster.signal(second, "-STOP");
     let third = runs_elsewhere(&cluster, "long", Some(second), 20);
     cluster.signal(second, "-CONT");
-    says_only(&cluster, "long", "begun\n");
+    assert_output(&cluster, "long", "begun\n");
     let record = task(&cluster, "long");
     let before: Vec<&str> = record["before"]
         .as_array()
@@ -340,7 +346,7 @@ fn lost_node_tasks_are_rescheduled_without_overlap() {
 fn task_survives_node_pause() {
     let cluster = Cluster::with_settings(3, &["--jobs"]);
     until_nodes_offer(&cluster, 3);
-    let file = cluster.folder().join("runs");
+    let file = cluster.dir().join("runs");
     let path = file.to_str().expect("a path");
     let script = "echo $$ >>\"$0\"; exec sleep 600";
     let run = ["run", "--detach", "--name", "long", "--where", "node=n1"];
@@ -386,7 +392,7 @@ impl Drop for Worker {
 #[test]
 fn twenty_non_voting_workers_run_jobs() {
     let cluster = Cluster::start(3);
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let ports = common::free_ports(20);
     let start = |(number, port): (usize, &u16)| {
         let log = std::fs::File::create(dir.path().join(format!("{number}.log"))).expect("a file");

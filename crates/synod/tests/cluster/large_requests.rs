@@ -11,13 +11,13 @@ use tokio::task::JoinSet;
 
 /// For a benchmark, use more: `SYNOD_LONG_KEYS=1000000 … long --nocapture`.
 const KEYS: usize = 100_000;
-const AT_ONCE: usize = 200;
+const CONCURRENCY: usize = 200;
 /// In seconds. Without renewals, the lease would expire during a long deletion.
 const TTL: i64 = 2;
 
 async fn fill(cluster: &Cluster, keys: usize) {
     let mut all = JoinSet::new();
-    for first in (0..keys).step_by(AT_ONCE) {
+    for first in (0..keys).step_by(CONCURRENCY) {
         let put = |i: usize| pb::RequestOp {
             request: Some(Request::RequestPut(pb::PutRequest {
                 key: format!("many/{i:08}").into(),
@@ -25,8 +25,8 @@ async fn fill(cluster: &Cluster, keys: usize) {
                 ..Default::default()
             })),
         };
-        let success = (first..(first + AT_ONCE).min(keys)).map(put).collect();
-        let mut kv = cluster.kv((first / AT_ONCE) % cluster.nodes.len());
+        let success = (first..(first + CONCURRENCY).min(keys)).map(put).collect();
+        let mut kv = cluster.kv((first / CONCURRENCY) % cluster.nodes.len());
         all.spawn(async move {
             let txn = pb::TxnRequest { success, ..Default::default() };
             // These puts are idempotent, so retrying is safe.

@@ -59,7 +59,7 @@ fn cross_cell_transactions_survive_a_cut_link() {
 #[test]
 fn cut_link_does_not_rerun_tasks() {
     let cluster = Cluster::with_net_and(3, &["--jobs"]);
-    let file = cluster.folder().join("runs");
+    let file = cluster.dir().join("runs");
     let path = file.to_str().expect("a path");
     let (begun, mut number) = (Instant::now(), 0);
     while number < 1 || begun.elapsed() + Duration::from_secs(15) < fault_time() {
@@ -79,11 +79,14 @@ fn cut_link_does_not_rerun_tasks() {
         let healed = Instant::now();
         loop {
             let status = run(&cluster.endpoint(leader), &["job", "status", &name]);
-            let told = text(&status.stdout).lines().next().unwrap_or_default().to_owned();
-            if told.contains("done") {
+            let reported = text(&status.stdout).lines().next().unwrap_or_default().to_owned();
+            if reported.contains("done") {
                 break;
             }
-            assert!(healed.elapsed() < scaled(Duration::from_secs(30)), "it does not end: {told}");
+            assert!(
+                healed.elapsed() < scaled(Duration::from_secs(30)),
+                "it does not end: {reported}"
+            );
             std::thread::sleep(Duration::from_millis(200));
         }
         number += 1;
@@ -166,7 +169,7 @@ fn all_workloads_survive_rotating_link_cuts() {
     let cluster = Cluster::with_net_and(3, &["--jobs"]);
     make_orders(&cluster);
     learn_members(&cluster);
-    let (file, stop) = (cluster.folder().join("runs"), AtomicBool::new(false));
+    let (file, stop) = (cluster.dir().join("runs"), AtomicBool::new(false));
     let (mut waits, mut jobs, mut cuts) = (Waits::new(), 0, 0);
     thread::scope(|scope| {
         let (at, stop, file) = (|node| cluster.endpoint(node), &stop, &file);

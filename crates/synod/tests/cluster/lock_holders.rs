@@ -4,7 +4,7 @@
 use crate::common;
 
 use common::Cluster;
-use common::shell::{from_a_shell, run, synod, text, until};
+use common::shell::{foreground_command, run, synod, text, until};
 use std::io::{BufRead, BufReader, Write};
 use synod_testkit::{Process, require_root, scaled};
 
@@ -68,7 +68,7 @@ struct Bench {
 impl Bench {
     fn of(nodes: usize) -> Bench {
         let cluster = Cluster::start(nodes);
-        let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+        let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
         Bench { cluster, at, dir }
     }
 
@@ -84,10 +84,10 @@ impl Bench {
 
     /// Runs a shell script on a pseudo-terminal. Writes to its stdin act as typed input.
     fn typed(&self, script: &str) -> Process {
-        let bin = Path::new(env!("CARGO_BIN_EXE_synod")).parent().expect("a folder");
+        let bin = Path::new(env!("CARGO_BIN_EXE_synod")).parent().expect("a directory");
         let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
         // The timeout bounds every wait for a line of output.
-        let mut command = from_a_shell("timeout");
+        let mut command = foreground_command("timeout");
         command.args(["--foreground", "60", "script"]);
         command.args(["-qefc", script, "/dev/null"]).env("SHELL", "/bin/sh");
         command.env("PATH", path).env("SYNOD_ENDPOINTS", &self.at).env("DIR", self.dir.path());
@@ -139,8 +139,8 @@ fn killing_holder_kills_descendants_in_other_process_groups() {
 fn escaped_descendants_are_killed_before_lock_release() {
     let b = Bench::of(1);
     let log = b.log("work");
-    let deaf = "setsid sh -c 'trap \"\" TERM; echo $$ >\"$LOG\"; exec sleep 60'; true";
-    let lock = ["lock", "l", "--", "sh", "-c", deaf];
+    let ignores_sigterm = "setsid sh -c 'trap \"\" TERM; echo $$ >\"$LOG\"; exec sleep 60'; true";
+    let lock = ["lock", "l", "--", "sh", "-c", ignores_sigterm];
     let mut holder = Process(b.hold(&lock, &log).spawn().expect("it starts"));
     let work = number(&log);
     signal(holder.0.id(), "TERM");
@@ -163,7 +163,7 @@ fn each_descendant_gets_sigterm_once() {
         let lock = ["lock", "outer", "--", "sh", "-c", &script];
         let mut hold = b.hold(&lock, &log);
         let path = std::env::var("PATH").unwrap_or_default();
-        let bin = Path::new(env!("CARGO_BIN_EXE_synod")).parent().expect("a folder");
+        let bin = Path::new(env!("CARGO_BIN_EXE_synod")).parent().expect("a directory");
         hold.env("PATH", format!("{}:{path}", bin.display()));
         hold.env("SYNOD_ENDPOINTS", &b.at).env("WORK", work);
         let mut holder = Process(hold.spawn().expect("it starts"));
@@ -172,8 +172,8 @@ fn each_descendant_gets_sigterm_once() {
         assert!(run(&b.at, &["lock", "outer", "--", "true"]).status.success());
         assert!(!is_alive(work), "it outlived the lock");
         assert_eq!(code(&mut holder), Some(128 + 15));
-        let told = std::fs::read_to_string(log.with_extension("told")).expect("it was told");
-        assert_eq!(told.lines().count(), 1, "{between}");
+        let reported = std::fs::read_to_string(log.with_extension("told")).expect("it was told");
+        assert_eq!(reported.lines().count(), 1, "{between}");
     }
 }
 
@@ -228,7 +228,7 @@ fn agent_running_as_pid_1_reaps_zombies() {
     let b = Bench::of(1);
     let work = "for i in 1 2 3 4 5; do (sleep 0.1 &); done; echo $$ >\"$LOG\"; \
                 while :; do sleep 1; done";
-    let mut command = from_a_shell("unshare");
+    let mut command = foreground_command("unshare");
     command.args(["--pid", "--fork", "--mount-proc", "--kill-child"]);
     command.args([env!("CARGO_BIN_EXE_synod"), "service", "register", "--endpoints", &b.at]);
     command.args(["web", "--", "sh", "-c", work]).env("LOG", b.log("work"));
@@ -326,8 +326,8 @@ fn losing_lock_key_stops_the_command() {
     assert_eq!(code(&mut holder), Some(1));
     assert!(!is_alive(work));
     let mut words = String::new();
-    let mut said = holder.0.stderr.take().expect("its words");
-    std::io::Read::read_to_string(&mut said, &mut words).expect("its words");
+    let mut printed = holder.0.stderr.take().expect("its words");
+    std::io::Read::read_to_string(&mut printed, &mut words).expect("its words");
     assert!(words.contains("taken from it"), "{words}");
 
     // With two candidates of equal priority, the deposed one campaigns again, and a leader is
@@ -340,20 +340,20 @@ fn losing_lock_key_stops_the_command() {
     let _a = elect(&logs[0]);
     let first = number(&logs[0]);
     let _b = elect(&logs[1]);
-    let office = || -> serde_json::Value {
+    let leadership = || -> serde_json::Value {
         let shown = run(&b.at, &["elect", "--output", "json", "boss", "--show"]);
         serde_json::from_slice(&shown.stdout).expect("JSON")
     };
-    until("both", || office()["candidates"].as_array().is_some_and(|all| all.len() == 2));
-    let leader = office()["leader"].clone();
+    until("both", || leadership()["candidates"].as_array().is_some_and(|all| all.len() == 2));
+    let leader = leadership()["leader"].clone();
     let key = format!("boss/{}", leader["session"].as_str().expect("a session"));
     assert!(run(&b.at, &["del", &key]).status.success());
     until("the end of its command", || !is_alive(first));
     until("another term", || {
-        let now = office()["leader"].clone();
+        let now = leadership()["leader"].clone();
         now["token"].as_i64() > leader["token"].as_i64()
     });
-    assert_eq!(office()["candidates"].as_array().map(Vec::len), Some(2));
+    assert_eq!(leadership()["candidates"].as_array().map(Vec::len), Some(2));
 }
 
 #[test]
@@ -431,10 +431,10 @@ fn ctrl_c_stops_command_and_enclosing_script() {
         let mut input = typed.0.stdin.take().expect("its input");
         input.write_all(b"\x03").expect("typed");
         let lines = BufReader::new(typed.0.stdout.take().expect("its output")).lines();
-        let said: Vec<String> = lines.map(|l| l.unwrap_or_default().trim().to_owned()).collect();
-        let goes_on = said.iter().any(|l| l.contains("code-"));
-        assert_eq!(goes_on, shown, "{said:?}");
-        assert!(!shown || said.iter().any(|l| l.ends_with("code-130")), "{said:?}");
+        let printed: Vec<String> = lines.map(|l| l.unwrap_or_default().trim().to_owned()).collect();
+        let goes_on = printed.iter().any(|l| l.contains("code-"));
+        assert_eq!(goes_on, shown, "{printed:?}");
+        assert!(!shown || printed.iter().any(|l| l.ends_with("code-130")), "{printed:?}");
         until("the end of what it started", || !is_alive(below));
         std::fs::remove_file(b.log("below")).expect("removed");
         assert!(run(&b.at, &["lock", "l", "--wait=30", "--", "true"]).status.success());
@@ -460,14 +460,14 @@ fn ctrl_c_also_kills_descendants_outside_the_job() {
 
 /// Reads terminal lines until one ends with the given text.
 fn wait_for(lines: &mut impl Iterator<Item = std::io::Result<String>>, wanted: &str) {
-    let mut said = Vec::new();
+    let mut printed = Vec::new();
     for line in lines {
-        said.push(line.unwrap_or_default());
-        if said.last().is_some_and(|line| line.trim().ends_with(wanted)) {
+        printed.push(line.unwrap_or_default());
+        if printed.last().is_some_and(|line| line.trim().ends_with(wanted)) {
             return;
         }
     }
-    panic!("no {wanted}: {said:?}");
+    panic!("no {wanted}: {printed:?}");
 }
 
 /// Any part of a pipeline may read from the terminal, as password prompts and pagers do.
@@ -578,8 +578,8 @@ fn resumed_watchdog_honors_renewals_sent_while_paused() {
     signal(holder.0.id(), "CONT");
     assert_eq!(code(&mut holder), Some(1));
     let mut words = String::new();
-    let mut said = holder.0.stderr.take().expect("its words");
-    std::io::Read::read_to_string(&mut said, &mut words).expect("its words");
+    let mut printed = holder.0.stderr.take().expect("its words");
+    std::io::Read::read_to_string(&mut printed, &mut words).expect("its words");
     assert!(words.contains("sh was killed"), "{words}");
     assert!(words.contains("the watchdog killed the command"), "{words}");
 }

@@ -46,15 +46,15 @@ impl Drop for Group {
 fn command_runs_while_lock_is_held() {
     let cluster = Cluster::start(3);
     let at = cluster.endpoints();
-    let said = run(
+    let printed = run(
         &at,
         &["lock", "l", "--owner", "me", "--", "sh", "-c", "echo $SYNOD_LOCK_NAME $SYNOD_SEQUENCER"],
     );
-    let said = text(&said.stdout);
-    let (name, sequencer) = said.trim().split_once(' ').expect("two words");
+    let printed = text(&printed.stdout);
+    let (name, sequencer) = printed.trim().split_once(' ').expect("two words");
     assert!(
         name == "l" && sequencer.contains(":exclusive:") && sequencer.ends_with(":l"),
-        "{said}"
+        "{printed}"
     );
     // The command's exit code is propagated.
     assert_eq!(run(&at, &["lock", "l", "--", "sh", "-c", "exit 7"]).status.code(), Some(7));
@@ -147,7 +147,7 @@ exit 3
 "#;
 
 fn writer(at: &str, log: &Path) -> Command {
-    let bin = Path::new(env!("CARGO_BIN_EXE_synod")).parent().expect("a folder");
+    let bin = Path::new(env!("CARGO_BIN_EXE_synod")).parent().expect("a directory");
     let path = std::env::var("PATH").unwrap_or_default();
     let mut command = synod(at, &["lock", "jobs", "--ttl", "2", "--", "sh", "-c", WRITER]);
     command
@@ -170,8 +170,8 @@ fn nightly_job_runs_once_per_night() {
     let cluster = Cluster::start(3);
     let page = include_str!("../../../../docs/use/locks.md");
     let script = page.split("```sh\n#!/bin/sh\n").nth(1).and_then(|rest| rest.split("```").next());
-    let folder = tempfile::tempdir().expect("a folder");
-    std::fs::write(folder.path().join("once-a-day"), script.expect("a script")).expect("written");
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    std::fs::write(temp_dir.path().join("once-a-day"), script.expect("a script")).expect("written");
     let program = Path::new(env!("CARGO_BIN_EXE_synod")).parent().expect("its folder");
     let path = format!("{}:{}", program.display(), std::env::var("PATH").expect("a path"));
     let night = || {
@@ -179,14 +179,14 @@ fn nightly_job_runs_once_per_night() {
             let mut command = Command::new("sh");
             command
                 .args(["once-a-day", "backup", "sh", "-c", "echo ran >>runs"])
-                .current_dir(folder.path());
+                .current_dir(temp_dir.path());
             command.env("PATH", &path).env("SYNOD_ENDPOINTS", cluster.endpoints());
             command.stdout(Stdio::null()).spawn().expect("it starts")
         };
         for mut machine in [start(), start(), start()] {
             assert!(machine.wait().expect("its end").success());
         }
-        let runs = std::fs::read_to_string(folder.path().join("runs")).expect("it ran");
+        let runs = std::fs::read_to_string(temp_dir.path().join("runs")).expect("it ran");
         runs.lines().count()
     };
     assert_eq!(night(), 1);
@@ -206,7 +206,7 @@ fn client_locks_example_runs() {
 fn resumed_holder_is_fenced() {
     let cluster = Cluster::start(3);
     let at = cluster.endpoints();
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (log, other) = (dir.path().join("first"), dir.path().join("second"));
     let mut first = Group::start(writer(&at, &log));
     let count = |log: &Path| std::fs::read_to_string(log.with_extension("count")).is_ok();
@@ -239,7 +239,7 @@ fn resumed_holder_is_fenced() {
 #[test]
 fn watchdog_kills_command_of_paused_or_killed_holder() {
     let cluster = Cluster::start(3);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let work = "while :; do date +%s%N >\"$LOG.new\"; mv \"$LOG.new\" \"$LOG\"; sleep 0.02; done";
     for signal in ["STOP", "KILL"] {
         let log = dir.path().join(signal);

@@ -85,9 +85,9 @@ const KINDS: [Kind; 13] = [
 ];
 
 /// Writes the input files for a kind of job. The reference pipeline reads the same files.
-fn input(folder: &Path, name: &str) {
+fn input(dir: &Path, name: &str) {
     let write = |file: &str, bytes: &[u8]| {
-        std::fs::write(folder.join("in").join(file), bytes).expect("it is written");
+        std::fs::write(dir.join("in").join(file), bytes).expect("it is written");
     };
     let words = |from: usize, to: usize| -> String {
         (from..to).map(|n| format!("w{} x{} y\t{n}\n", n * n % 97, n % 1_009)).collect()
@@ -114,7 +114,7 @@ fn input(folder: &Path, name: &str) {
         "packed" => {
             for (program, file, from) in [("gzip", "a", 0), ("bzip2", "b", 4_000)] {
                 write(file, words(from, from + 5_000).as_bytes());
-                let path = folder.join("in").join(file).display().to_string();
+                let path = dir.join("in").join(file).display().to_string();
                 assert!(output(Path::new(program), &[&path]).0, "{program}");
             }
         }
@@ -128,16 +128,16 @@ fn input(folder: &Path, name: &str) {
 }
 
 /// Builds the command that runs a job on the given backend.
-pub fn command(folder: &Path, kind: &Kind, (input, out): (&str, &str), on: &str) -> Command {
+pub fn command(dir: &Path, kind: &Kind, (input, out): (&str, &str), on: &str) -> Command {
     let program = |name: &str, script: &str| match script {
         "" => String::new(),
         _ => format!("{name} = [\"sh\", \"-c\", '''{script}''']\n"),
     };
     let (map, reduce) = (program("mapper", kind.map), program("reducer", kind.reduce));
     let text = format!("input = \"{input}\"\noutput = \"{out}\"\n{map}{reduce}{}\n", kind.settings);
-    let file = folder.join(format!("{}.toml", name_of(on)));
+    let file = dir.join(format!("{}.toml", name_of(on)));
     std::fs::write(&file, text).expect("it is written");
-    std::fs::write(folder.join("sum.sh"), SUM).expect("it is written");
+    std::fs::write(dir.join("sum.sh"), SUM).expect("it is written");
     let spark = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers/spark/bin");
     let path = format!("{}:{}", spark.display(), std::env::var("PATH").unwrap_or_default());
     let mut command = Command::new(SYNOD);
@@ -151,11 +151,11 @@ fn name_of(on: &str) -> &str {
 }
 
 /// Runs a job on the given backend, and returns its concatenated output parts.
-pub fn run(folder: &Path, kind: &Kind, on: &str, more: &[&str]) -> Vec<u8> {
+pub fn run(dir: &Path, kind: &Kind, on: &str, extra: &[&str]) -> Vec<u8> {
     let out = format!("out-{}", name_of(on));
-    let done = command(folder, kind, ("in", &out), on).args(more).output().expect("it runs");
+    let done = command(dir, kind, ("in", &out), on).args(extra).output().expect("it runs");
     assert!(done.status.success(), "{} on {on}: {done:?}", kind.name);
-    let part = |n: usize| std::fs::read(folder.join(&out).join(format!("part-{n:05}")));
+    let part = |n: usize| std::fs::read(dir.join(&out).join(format!("part-{n:05}")));
     let parts: Vec<Vec<u8>> = (0..).map_while(|n| part(n).ok()).collect();
     assert_eq!(parts.len(), if kind.name == "parts" { 3 } else { 1 }, "{}", kind.name);
     parts.concat()
@@ -174,7 +174,7 @@ fn is_right(kind: &Kind, output: &[u8], wanted: &[u8]) -> bool {
 
 /// Returns the output of the reference shell pipeline. `sort` determines the order of lines with
 /// only a tab.
-pub fn pipeline(folder: &Path, kind: &Kind) -> Vec<u8> {
+pub fn pipeline(dir: &Path, kind: &Kind) -> Vec<u8> {
     let script = "for f in in/*; do
             case $f in *.gz) gzip -dc $f;; *.bz2) bzip2 -dc $f;; *) cat $f; echo;; esac
         done | sed 's/^\\xef\\xbb\\xbf//; s/\\r$//' | tr '\\r' '\\n' | sed '/^$/d' | sh -c \"$0\" |
@@ -189,14 +189,14 @@ pub fn pipeline(folder: &Path, kind: &Kind) -> Vec<u8> {
     // Split the sort command on spaces only, to preserve its tab argument.
     let script = format!("IFS=' '; {script}");
     shell.args(["-c", &script, or_cat(kind.map), or_cat(kind.reduce), sort]).env("LC_ALL", "C");
-    shell.current_dir(folder).output().expect("a shell").stdout
+    shell.current_dir(dir).output().expect("a shell").stdout
 }
 
-pub fn folder(of: &Path, kind: &Kind) -> PathBuf {
-    let folder = of.join(kind.name);
-    std::fs::create_dir_all(folder.join("in")).expect("a folder");
-    input(&folder, kind.name);
-    folder
+pub fn job_dir(of: &Path, kind: &Kind) -> PathBuf {
+    let dir = of.join(kind.name);
+    std::fs::create_dir_all(dir.join("in")).expect("a directory");
+    input(&dir, kind.name);
+    dir
 }
 
 #[test]
@@ -204,12 +204,12 @@ fn local_and_cluster_output_match_shell_pipeline() {
     let cluster = Cluster::with_settings(3, &["--jobs"]);
     let endpoints = ["--endpoints", &cluster.endpoints()];
     for kind in &KINDS {
-        let folder = folder(cluster.folder(), kind);
-        let wanted = pipeline(&folder, kind);
+        let dir = job_dir(cluster.dir(), kind);
+        let wanted = pipeline(&dir, kind);
         assert_eq!(wanted.is_empty(), kind.name == "empty", "{}", kind.name);
-        let here = run(&folder, kind, "local", &[]);
+        let here = run(&dir, kind, "local", &[]);
         assert!(is_right(kind, &here, &wanted), "{} is another here", kind.name);
-        let there = run(&folder, kind, "cluster", &endpoints);
+        let there = run(&dir, kind, "cluster", &endpoints);
         assert!(there == here, "{} is another on the cluster", kind.name);
     }
 }
@@ -223,20 +223,20 @@ fn jobs_read_and_write_s3_buckets() {
     let endpoints = ["--endpoints", &cluster.endpoints()];
     for name in ["secondary", "packed", "unsorted"] {
         let kind = KINDS.iter().find(|kind| kind.name == name).expect("a kind");
-        let folder = folder(cluster.folder(), kind);
-        let wanted = pipeline(&folder, kind);
-        let (from, input) = (folder.join("in"), format!("s3://work/{name}/in"));
+        let dir = job_dir(cluster.dir(), kind);
+        let wanted = pipeline(&dir, kind);
+        let (from, input) = (dir.join("in"), format!("s3://work/{name}/in"));
         aws.s3(&url, &["cp", "--recursive", &from.display().to_string(), &input]);
         let pattern = format!("s3://work/{}*/in", &name[..2]);
         for on in ["local", "cluster", "spark:local[2]"] {
             let output = format!("s3://work/{name}/out-{}", name_of(on));
-            let more = if on == "cluster" { &endpoints[..] } else { &[] };
-            let mut command = command(&folder, kind, (&pattern, &output), on);
-            command.args(more).env("AWS_ENDPOINT_URL", &url).envs(aws.keys.iter().cloned());
-            command.env("TMPDIR", folder.join("work"));
+            let extra = if on == "cluster" { &endpoints[..] } else { &[] };
+            let mut command = command(&dir, kind, (&pattern, &output), on);
+            command.args(extra).env("AWS_ENDPOINT_URL", &url).envs(aws.keys.iter().cloned());
+            command.env("TMPDIR", dir.join("work"));
             let done = command.output().expect("it runs");
             assert!(done.status.success(), "{name} on {on}: {done:?}");
-            let back = folder.join(format!("back-{}", name_of(on)));
+            let back = dir.join(format!("back-{}", name_of(on)));
             aws.s3(&url, &["cp", "--recursive", &output, &back.display().to_string()]);
             let part = std::fs::read(back.join("part-00000")).expect("a part");
             assert!(part == wanted, "{name} is another on {on}");
@@ -254,8 +254,8 @@ fn workers_run_as_another_user() {
     require_root("start a worker as another user");
     let cluster = Cluster::start(3);
     let endpoints = ["--endpoints", &cluster.endpoints()];
-    let own = cluster.folder().with_extension("worker");
-    std::fs::create_dir(&own).expect("a folder");
+    let own = cluster.dir().with_extension("worker");
+    std::fs::create_dir(&own).expect("a directory");
     chown(&own, Some(NOBODY), Some(NOBODY)).expect("it is given away");
     let listen = format!("127.0.0.1:{}", common::free_ports(1)[0]);
     let mut worker = Command::new(SYNOD);
@@ -263,18 +263,18 @@ fn workers_run_as_another_user() {
     worker.args(endpoints).uid(NOBODY).gid(NOBODY).current_dir("/");
     let worker = Worker(worker.stderr(Stdio::null()).spawn().expect("it starts"));
     let kind = KINDS.iter().find(|kind| kind.name == "combined").expect("a kind");
-    let folder = folder(cluster.folder(), kind);
-    let open = |mode| std::fs::set_permissions(cluster.folder(), Permissions::from_mode(mode));
+    let dir = job_dir(cluster.dir(), kind);
+    let open = |mode| std::fs::set_permissions(cluster.dir(), Permissions::from_mode(mode));
     open(0o700).expect("it is closed");
-    let mut closed = command(&folder, kind, ("in", "out-cluster"), "cluster");
+    let mut closed = command(&dir, kind, ("in", "out-cluster"), "cluster");
     let closed = closed.args(endpoints).output().expect("it runs");
     let why = String::from_utf8_lossy(&closed.stderr);
-    let barrier = format!("user nobody may not enter {}", cluster.folder().display());
+    let barrier = format!("user nobody may not enter {}", cluster.dir().display());
     assert!(why.contains(&barrier), "{why}");
     open(0o711).expect("it is open");
-    assert!(run(&folder, kind, "cluster", &endpoints) == pipeline(&folder, kind));
+    assert!(run(&dir, kind, "cluster", &endpoints) == pipeline(&dir, kind));
     // The submitter owns the files that the worker wrote.
-    let part = std::fs::metadata(folder.join("out-cluster/part-00000")).expect("a part");
+    let part = std::fs::metadata(dir.join("out-cluster/part-00000")).expect("a part");
     assert_eq!((part.uid(), part.mode() & 0o777), (0, 0o644));
     drop(worker);
     std::fs::remove_dir_all(own).expect("it is removed");
@@ -299,16 +299,16 @@ pub fn until_runs(cluster: &Cluster) -> usize {
 /// native behaviour run.
 #[test]
 fn spark_output_matches_shell_pipeline() {
-    let all = tempfile::tempdir().expect("a folder");
+    let all = tempfile::tempdir().expect("a directory");
     let few = ["secondary", "unsorted", "binary", "lines"];
     let every = std::env::var("SYNOD_KINDS").is_ok_and(|kinds| kinds == "all");
     for kind in KINDS.iter().filter(|kind| every || few.contains(&kind.name)) {
-        let folder = folder(all.path(), kind);
-        let wanted = pipeline(&folder, kind);
-        let there = run(&folder, kind, "spark:local[2]", &[]);
+        let dir = job_dir(all.path(), kind);
+        let wanted = pipeline(&dir, kind);
+        let there = run(&dir, kind, "spark:local[2]", &[]);
         assert!(is_right(kind, &there, &wanted), "{} is another", kind.name);
         if kind.name == "parts" {
-            assert!(there == run(&folder, kind, "local", &[]), "its lines are in other parts");
+            assert!(there == run(&dir, kind, "local", &[]), "its lines are in other parts");
         }
     }
 }
@@ -329,21 +329,21 @@ if __name__ == '__main__':
 
 #[test]
 fn mrjob_runs_jobs_through_hadoop_cli() {
-    let all = tempfile::tempdir().expect("a folder");
-    let folder = all.path();
-    std::os::unix::fs::symlink(SYNOD, folder.join("hadoop")).expect("a link");
+    let all = tempfile::tempdir().expect("a directory");
+    let dir = all.path();
+    std::os::unix::fs::symlink(SYNOD, dir.join("hadoop")).expect("a link");
     let lines: String = (0..2_000).map(|n| format!("w{} all\n", n % 50)).collect();
     for (name, text) in [("words.py", WORDS), ("in.txt", &lines), ("any.jar", "")] {
-        std::fs::write(folder.join(name), text).expect("it is written");
+        std::fs::write(dir.join(name), text).expect("it is written");
     }
     let python = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers/mrjob/bin");
     let given = std::env::var("PATH").unwrap_or_default();
-    let path = format!("{}:{}:{given}", folder.display(), python.display());
+    let path = format!("{}:{}:{given}", dir.display(), python.display());
     let mrjob = |runner: &[&str]| {
         let mut command = Command::new(python.join("python3"));
-        command.args(["words.py", "in.txt", "--no-conf"]).args(runner).current_dir(folder);
-        command.env("PATH", &path).env("HADOOP_HOME", folder);
-        command.env("SYNOD_HDFS", folder.join("hdfs")).output().expect("it runs")
+        command.args(["words.py", "in.txt", "--no-conf"]).args(runner).current_dir(dir);
+        command.env("PATH", &path).env("HADOOP_HOME", dir);
+        command.env("SYNOD_HDFS", dir.join("hdfs")).output().expect("it runs")
     };
     let sorted = |bytes: &[u8]| {
         let mut lines: Vec<Vec<u8>> = bytes.split(|b| *b == b'\n').map(<[u8]>::to_vec).collect();
@@ -356,7 +356,7 @@ fn mrjob_runs_jobs_through_hadoop_cli() {
     assert_eq!(sorted(&done.stdout), sorted(&mrjob(&["-r", "inline"]).stdout));
     assert_eq!(sorted(&done.stdout).len(), 52);
     let bad = WORDS.replace("yield word, 1", "yield word, 1 / (word != 'w7')");
-    std::fs::write(folder.join("words.py"), bad).expect("it is written");
+    std::fs::write(dir.join("words.py"), bad).expect("it is written");
     let failed = String::from_utf8_lossy(&mrjob(&hadoop).stderr).into_owned();
     let cause = failed.split("Probable cause of failure").nth(1).expect("a cause");
     assert!(cause.contains("up to line 8 of") && cause.contains("ZeroDivisionError"), "{failed}");

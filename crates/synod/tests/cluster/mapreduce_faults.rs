@@ -2,7 +2,7 @@
 //! intermediate file. The run times are printed for comparison.
 
 use crate::jobs::Worker;
-use crate::mapreduce::{Kind, SUM, folder, pipeline, run};
+use crate::mapreduce::{Kind, SUM, job_dir, pipeline, run};
 use crate::{common, mapreduce::until_runs};
 use common::Cluster;
 use std::process::{Command, Stdio};
@@ -46,7 +46,7 @@ fn node_faults_and_corruption_do_not_change_output() {
     let mut cluster = Cluster::with_settings(3, &["--jobs"]);
     let mut times = Vec::new();
     for (name, beside) in BESIDE {
-        let at = cluster.folder().join(name.replace(' ', "-"));
+        let at = cluster.dir().join(name.replace(' ', "-"));
         let out = format!("OUT=$(echo {}/faults/out-cluster/_temporary/job_*)", at.display());
         let map = format!("{out}; {NODE}; {beside}; awk '{{ print $1 \"\\t1\" }}'");
         let kind = Kind {
@@ -55,13 +55,13 @@ fn node_faults_and_corruption_do_not_change_output() {
             map: map.leak(),
             reduce: SUM,
         };
-        let folder = folder(&at, &kind);
+        let dir = job_dir(&at, &kind);
         // The reference pipeline runs without the fault script.
         let plain = Kind { map: "awk '{ print $1 \"\\t1\" }'", ..kind };
-        let wanted = pipeline(&folder, &plain);
+        let wanted = pipeline(&dir, &plain);
         let (endpoints, begun) = (cluster.endpoints(), Instant::now());
         let job = std::thread::spawn(move || {
-            let output = run(&folder, &kind, "cluster", &["--endpoints", &endpoints]);
+            let output = run(&dir, &kind, "cluster", &["--endpoints", &endpoints]);
             (output, begun.elapsed())
         });
         let victim = match name {
@@ -91,7 +91,7 @@ fn node_faults_and_corruption_do_not_change_output() {
 #[test]
 fn killed_map_and_reduce_workers_do_not_change_output() {
     let cluster = Cluster::start(1);
-    let (endpoints, at) = (cluster.endpoints(), cluster.folder());
+    let (endpoints, at) = (cluster.endpoints(), cluster.dir());
     let start = |port: u16| {
         let (name, listen) = (format!("w{port}"), format!("127.0.0.1:{port}"));
         let mut worker = Command::new(env!("CARGO_BIN_EXE_synod"));
@@ -110,10 +110,9 @@ fn killed_map_and_reduce_workers_do_not_change_output() {
     let map = "awk '{ print $1 \"\\t1\" }'";
     let plain = Kind { name: "workers", settings: "split = \"50K\"", map, reduce: SUM };
     let kind = Kind { map: stops("map", map), reduce: stops("reduce", SUM), ..plain };
-    let folder = folder(at, &kind);
-    let wanted = pipeline(&folder, &plain);
-    let job =
-        std::thread::spawn(move || run(&folder, &kind, "cluster", &["--endpoints", &endpoints]));
+    let dir = job_dir(at, &kind);
+    let wanted = pipeline(&dir, &plain);
+    let job = std::thread::spawn(move || run(&dir, &kind, "cluster", &["--endpoints", &endpoints]));
     for kind in ["map", "reduce"] {
         let (begun, before) = (Instant::now(), workers.len());
         while workers.len() == before {

@@ -13,7 +13,7 @@ const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
 const JOBS: &str = include_str!("hadoop/jobs.txt");
 const SORTED: &str = "-D mapreduce.job.output.key.comparator.class=\
                       org.apache.hadoop.mapreduce.lib.partition.KeyFieldBasedComparator";
-const PARTED: &str = "-partitioner org.apache.hadoop.mapred.lib.KeyFieldBasedPartitioner";
+const PARTITIONER: &str = "-partitioner org.apache.hadoop.mapred.lib.KeyFieldBasedPartitioner";
 /// The jobs that always run on a cluster and on Spark too.
 const EVERYWHERE: [&str; 2] = ["no-options", "lines-each"];
 /// mrjob's deterministic, streaming-only examples, with their flags. The first two always run.
@@ -38,15 +38,15 @@ fn is_all() -> bool {
 /// A cluster that runs jobs, and their working directory.
 struct Bench {
     cluster: Cluster,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Bench {
     fn new() -> Bench {
         let cluster = Cluster::with_settings(if is_all() { 3 } else { 1 }, &["--jobs"]);
-        let folder = cluster.folder().join("jobs");
-        std::fs::create_dir(&folder).expect("a folder");
-        Bench { cluster, folder }
+        let dir = cluster.dir().join("jobs");
+        std::fs::create_dir(&dir).expect("a directory");
+        Bench { cluster, dir }
     }
 
     fn try_shell(&self, script: &str) -> Output {
@@ -56,10 +56,10 @@ impl Bench {
         let path = format!("{0}/spark/bin:{path}", peers.display());
         let java = format!("java -XX:TieredStopAtLevel=1 -cp {}/hadoop/lib/*:.", peers.display());
         let mut shell = Command::new("sh");
-        shell.args(["-c", script]).current_dir(&self.folder).env("LC_ALL", "C.UTF-8");
+        shell.args(["-c", script]).current_dir(&self.dir).env("LC_ALL", "C.UTF-8");
         shell.envs([("PATH", &*path), ("JAVA", &java), ("SYNOD", SYNOD)]);
-        shell.envs([("FILES", "-files course.py"), ("SORTED", SORTED), ("PARTED", PARTED)]);
-        shell.env("OWN", own).env("PEERS", peers).env("SYNOD_HDFS", self.folder.join("hdfs"));
+        shell.envs([("FILES", "-files course.py"), ("SORTED", SORTED), ("PARTED", PARTITIONER)]);
+        shell.env("OWN", own).env("PEERS", peers).env("SYNOD_HDFS", self.dir.join("hdfs"));
         shell.env("SYNOD_ENDPOINTS", self.cluster.endpoints()).output().expect("a shell")
     }
 
@@ -71,7 +71,7 @@ impl Bench {
 
     /// Returns the output files, without markers and checksums.
     fn parts(&self, output: &str) -> BTreeMap<String, String> {
-        let files = std::fs::read_dir(self.folder.join(output)).expect("an output").flatten();
+        let files = std::fs::read_dir(self.dir.join(output)).expect("an output").flatten();
         let files =
             files.map(|file| (file.file_name().into_string().expect("a name"), file.path()));
         let parts = files.filter(|(name, _)| !name.starts_with(['_', '.']));
@@ -110,8 +110,8 @@ fn jobs_match_hadoop_output_or_are_explicitly_rejected() {
     for (name, line) in &refused {
         let (words, wanted) = line.split_once(" => ").expect("what is said");
         let done = bench.try_shell(&format!("$SYNOD hadoop jar x {words} -output {name}"));
-        let said = String::from_utf8_lossy(&done.stderr);
-        assert!(done.status.code() == Some(3) && said.contains(wanted), "{name}: {said}");
+        let message = String::from_utf8_lossy(&done.stderr);
+        assert!(done.status.code() == Some(3) && message.contains(wanted), "{name}: {message}");
     }
     println!("{} jobs are equal, {} are refused", taken.len(), refused.len());
 }
@@ -123,8 +123,8 @@ fn mrjob_examples_match_hadoop_output() {
     let judge = format!(
         "#!/bin/sh\n[ $1 = jar ] || exec {SYNOD} hadoop \"$@\"\nshift 2\nexec $JAVA Jobs \"$@\" ::\n"
     );
-    std::fs::write(bench.folder.join("judge"), judge).expect("it is written");
-    std::fs::set_permissions(bench.folder.join("judge"), PermissionsExt::from_mode(0o755))
+    std::fs::write(bench.dir.join("judge"), judge).expect("it is written");
+    std::fs::set_permissions(bench.dir.join("judge"), PermissionsExt::from_mode(0o755))
         .expect("it may be run");
     bench.shell(
         "javac -cp \"$PEERS/hadoop/lib/*\" -d . $OWN/Jobs.java && ln -s $SYNOD hadoop && touch any.jar \

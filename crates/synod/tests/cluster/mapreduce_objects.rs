@@ -15,9 +15,10 @@ const OBJECTS: usize = 12;
 /// Returns the nodes with a replica of an object, using a command that makes each of them read it.
 fn holders(cluster: &Cluster, object: &str) -> Vec<String> {
     let words = ["explain", "object", object, "--output", "json", "--endpoints"];
-    let told = output(Path::new(SYNOD), &[&words[..], &[&cluster.endpoints()]].concat());
-    let told: Value = serde_json::from_str(&told.1).unwrap_or_else(|_| panic!("{told:?}"));
-    let copies = told["pieces"][0]["copies"].as_array().expect("copies");
+    let reported = output(Path::new(SYNOD), &[&words[..], &[&cluster.endpoints()]].concat());
+    let reported: Value =
+        serde_json::from_str(&reported.1).unwrap_or_else(|_| panic!("{reported:?}"));
+    let copies = reported["pieces"][0]["copies"].as_array().expect("copies");
     copies.iter().map(|copy| copy["node"].as_str().expect("a name").to_owned()).collect()
 }
 
@@ -26,20 +27,20 @@ fn tasks_run_near_replicas_and_survive_s3_endpoint_loss() {
     let mut cluster =
         Cluster::with_settings(4, &["--jobs", "--listen-s3-urls", "http://127.0.0.1:0"]);
     let urls: Vec<String> = (0..4).map(|node| url(&cluster, node)).collect();
-    let (aws, folder) = (Aws::of(&cluster), cluster.folder().join("job"));
-    std::fs::create_dir_all(folder.join("in")).expect("a folder");
+    let (aws, dir) = (Aws::of(&cluster), cluster.dir().join("job"));
+    std::fs::create_dir_all(dir.join("in")).expect("a directory");
     for object in 0..OBJECTS {
         let text: String = (0..3_000).map(|n| format!("w{} {n:090}\n", n * object % 97)).collect();
-        std::fs::write(folder.join(format!("in/{object:02}")), text).expect("it is written");
+        std::fs::write(dir.join(format!("in/{object:02}")), text).expect("it is written");
     }
     aws.s3(&urls[0], &["mb", "s3://work"]);
-    let from = folder.join("in").display().to_string();
+    let from = dir.join("in").display().to_string();
     aws.s3(&urls[0], &["cp", "--recursive", &from, "s3://work/in"]);
     let name = |object: usize| format!("s3://work/in/{object:02}");
     let held: Vec<Vec<String>> = (0..OBJECTS).map(|n| holders(&cluster, &name(n))).collect();
     let endpoints = cluster.endpoints();
     let signed = |mut command: Command| {
-        command.env("SYNOD_ENDPOINTS", &endpoints).env("TMPDIR", &folder);
+        command.env("SYNOD_ENDPOINTS", &endpoints).env("TMPDIR", &dir);
         command.env("AWS_ENDPOINT_URL", &urls[0]).envs(aws.keys.iter().cloned());
         command
     };
@@ -47,9 +48,9 @@ fn tasks_run_near_replicas_and_survive_s3_endpoint_loss() {
     let map = "awk '{ print $1 \"\\t1\" }'";
     let kind = Kind { name: "near", settings: "split = \"400K\"", map, reduce: SUM };
     let job =
-        |kind: &Kind, out: &str| signed(command(&folder, kind, ("s3://work/in", out), "cluster"));
+        |kind: &Kind, out: &str| signed(command(&dir, kind, ("s3://work/in", out), "cluster"));
     let read = |object: &str| aws.s3(&urls[1], &["cp", object, "-"]);
-    let wanted = String::from_utf8(pipeline(&folder, &kind)).expect("text");
+    let wanted = String::from_utf8(pipeline(&dir, &kind)).expect("text");
     let done = job(&kind, "s3://work/out").output().expect("it runs");
     assert!(done.status.success(), "{done:?}");
     assert_eq!(read("s3://work/out/part-00000"), wanted);
@@ -68,9 +69,9 @@ fn tasks_run_near_replicas_and_survive_s3_endpoint_loss() {
     let mut plain = signed(Command::new(SYNOD));
     plain.args(["job", "run", "--command", "sh", "-c", "echo $SYNOD_NODE $SYNOD_S3_URL"]);
     let done = plain.arg(name(object)).output().expect("it runs");
-    let said = String::from_utf8_lossy(&done.stdout);
-    let (node, own) = said.trim().split_once(' ').unwrap_or_else(|| panic!("{done:?}"));
-    assert!(held[object].iter().any(|holder| holder == node), "{said}: {:?}", held[object]);
+    let printed = String::from_utf8_lossy(&done.stdout);
+    let (node, own) = printed.trim().split_once(' ').unwrap_or_else(|| panic!("{done:?}"));
+    assert!(held[object].iter().any(|holder| holder == node), "{printed}: {:?}", held[object]);
     assert_eq!(own, urls[node[1..].parse::<usize>().expect("a node's number")]);
 
     let slow = Kind { map: format!("sleep 0.5; {map}").leak(), ..kind };

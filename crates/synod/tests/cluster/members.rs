@@ -107,7 +107,7 @@ fn learner_as_first_endpoint_does_not_block_clients() {
     cluster.wait_node(new);
     let first = format!("{},{}", cluster.endpoint(new), cluster.endpoints());
     // A lock is released as soon as its command exits, without waiting for the session to expire.
-    let mark = cluster.folder().join("ran");
+    let mark = cluster.dir().join("ran");
     for args in [
         &["put", "k", "v"][..],
         &["get", "k"],
@@ -186,13 +186,16 @@ fn rust_etcd_client_works() {
         .spawn()
         .expect("the client starts");
     let lines = BufReader::new(child.stdout.take().expect("its output")).lines();
-    let mut said = Vec::new();
+    let mut printed = Vec::new();
     for line in lines {
         let line = line.expect("a line");
         if line == "added" {
             cluster.spawn_joining(new);
         }
-        said.push(line);
+        printed.push(line);
     }
-    assert!(child.wait().expect("its end").success() && said == ["added", "done"], "{said:?}");
+    assert!(
+        child.wait().expect("its end").success() && printed == ["added", "done"],
+        "{printed:?}"
+    );
 }

@@ -13,7 +13,7 @@ use synod_testkit::scaled;
 const SETTINGS: [&str; 4] = ["--monitor-scrape-ms", "200", "--monitor-sync-ms", "200"];
 
 /// Runs an instant query on a node, and returns its value, if any.
-fn ask(cluster: &Cluster, node: usize, query: &str) -> Option<f64> {
+fn instant_query(cluster: &Cluster, node: usize, query: &str) -> Option<f64> {
     let query: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
     let path = format!("/api/v1/query?query={query}");
     let (status, body) = http(&cluster.endpoint(node), "GET", &path, "");
@@ -28,7 +28,7 @@ fn ask(cluster: &Cluster, node: usize, query: &str) -> Option<f64> {
 fn until(cluster: &Cluster, node: usize, query: &str, wanted: f64) {
     let begun = Instant::now();
     loop {
-        let got = ask(cluster, node, query);
+        let got = instant_query(cluster, node, query);
         if got == Some(wanted) {
             return;
         }
@@ -108,7 +108,7 @@ fn crash_loses_only_unsynced_samples() {
     while before < 15.0 {
         assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{before} samples");
         std::thread::sleep(Duration::from_millis(100));
-        before = ask(&cluster, 0, count).unwrap_or(0.0);
+        before = instant_query(&cluster, 0, count).unwrap_or(0.0);
     }
     cluster.kill(0);
     cluster.spawn(0);
@@ -118,7 +118,7 @@ fn crash_loses_only_unsynced_samples() {
     while after.is_none() {
         assert!(begun.elapsed() < scaled(Duration::from_secs(60)), "the log is not back");
         std::thread::sleep(Duration::from_millis(20));
-        after = ask(&cluster, 0, count);
+        after = instant_query(&cluster, 0, count);
     }
     let after = after.unwrap_or(0.0);
     assert!(after >= before - 5.0, "{after} of {before} samples are left");
@@ -145,7 +145,7 @@ fn blocks_survive_crashes_at_any_time() {
         let born = Instant::now();
         while born.elapsed() < alive {
             std::thread::sleep(Duration::from_millis(50));
-            if let Some(count) = ask(&cluster, 0, seconds) {
+            if let Some(count) = instant_query(&cluster, 0, seconds) {
                 // A crash may lose unsynced samples, but never a block.
                 assert!(count >= before - 8.0, "life {life}: {count} samples of {before}");
                 before = count.max(before);
@@ -155,11 +155,11 @@ fn blocks_survive_crashes_at_any_time() {
         cluster.spawn(0);
         cluster.wait_node(0);
     }
-    while written() == 0 || ask(&cluster, 0, seconds).is_none() {
+    while written() == 0 || instant_query(&cluster, 0, seconds).is_none() {
         assert!(begun.elapsed() < scaled(Duration::from_secs(120)), "no blocks");
         std::thread::sleep(Duration::from_millis(50));
     }
-    let after = ask(&cluster, 0, seconds).unwrap_or(0.0);
+    let after = instant_query(&cluster, 0, seconds).unwrap_or(0.0);
     assert!(after >= before - 8.0 && after > 50.0, "{after} of {before}");
     // No block was damaged, and no partial block remains.
     let names = std::fs::read_dir(&blocks).expect("the folder").flatten();
@@ -171,7 +171,7 @@ fn blocks_survive_crashes_at_any_time() {
 
 /// Exports a running node's blocks in Prometheus's format.
 fn unpacked(data: &std::path::Path) {
-    let out = tempfile::tempdir().expect("a folder");
+    let out = tempfile::tempdir().expect("a directory");
     let unpack = || {
         let mut synod = Command::new(env!("CARGO_BIN_EXE_synod"));
         synod.args(["series", "unpack"]).arg(data).arg("--to").arg(out.path());
@@ -181,8 +181,8 @@ fn unpacked(data: &std::path::Path) {
     let begun = Instant::now();
     let mut done = unpack();
     while !done.status.success() {
-        let told = String::from_utf8_lossy(&done.stderr).into_owned();
-        assert!(told.contains("run it again") && begun.elapsed().as_secs() < 60, "{told}");
+        let reported = String::from_utf8_lossy(&done.stderr).into_owned();
+        assert!(reported.contains("run it again") && begun.elapsed().as_secs() < 60, "{reported}");
         done = unpack();
     }
     let made = std::fs::read_dir(out.path()).expect("the folder").flatten().map(|e| e.path());
@@ -215,8 +215,8 @@ fn otlp_deltas_add_up_across_nodes() {
         ]}]}]});
         let (at, kind) = (cluster.endpoint(i % 3), "Content-Type: application/json\r\n");
         let path = "/api/v1/otlp/v1/metrics";
-        let (status, told) = http_with(&at, "POST", path, kind, &body.to_string());
-        assert_eq!((status, &*told), (200, "{}"));
+        let (status, reported) = http_with(&at, "POST", path, kind, &body.to_string());
+        assert_eq!((status, &*reported), (200, "{}"));
     }
     for node in 0..3 {
         until(&cluster, node, "sum(orders_total)", 45.0);

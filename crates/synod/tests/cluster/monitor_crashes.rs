@@ -17,7 +17,7 @@ use synod_testkit::scaled;
 const SYNC: Duration = Duration::from_millis(1_000);
 const SETTINGS: [&str; 4] = ["--monitor-sync-ms", "1000", "--monitor-scrape-ms", "200"];
 const WRITE: &str = "Content-Type: application/x-protobuf\r\nContent-Encoding: snappy\r\n";
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn now_ms() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as i64
@@ -57,14 +57,14 @@ impl Marks {
     }
 
     /// Asserts that every sample acknowledged before the last sync interval is present.
-    fn are_there(&self, address: &str, killed: Instant) {
+    fn assert_present(&self, address: &str, killed: Instant) {
         let begun = Instant::now();
         let found = loop {
             let (status, body) = http(address, "GET", "/api/v1/query?query=marks[1h]", "");
             if status == 200 {
                 break serde_json::from_str::<Value>(&body).expect("JSON");
             }
-            assert!(status == 503 && begun.elapsed() < scaled(PATIENCE), "{status}: {body}");
+            assert!(status == 503 && begun.elapsed() < scaled(WAIT_TIMEOUT), "{status}: {body}");
             std::thread::sleep(Duration::from_millis(50));
         };
         let values = found["data"]["result"][0]["values"].as_array().cloned().unwrap_or_default();
@@ -112,16 +112,16 @@ fn crash_during_ingestion_loses_only_unsynced_samples() {
         assert!(!load.wait().expect("it ends").success(), "the load ended before the node did");
         cluster.spawn(0);
         cluster.wait_node(0);
-        all.are_there(&address, killed);
+        all.assert_present(&address, killed);
         // Do not expect samples that this crash may have lost in the next round.
         all.taken.retain(|(_, when)| killed.duration_since(*when) > SYNC + all.longest * 2);
     }
 }
 
 /// Stops a thread on drop, even if the test panics.
-struct Ends<'a>(&'a AtomicBool);
+struct SetOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Ends<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -132,7 +132,7 @@ struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     fn mount(at: &Path) -> SmallDisk {
-        std::fs::create_dir_all(at).expect("a folder");
+        std::fs::create_dir_all(at).expect("a directory");
         let path = at.to_str().expect("a path");
         let args = ["-t", "tmpfs", "-o", "size=32m", "none", path];
         let (ok, _, err) = output(Path::new("mount"), &args);
@@ -151,7 +151,7 @@ impl Drop for SmallDisk {
 fn until_written(address: &str, wanted: &str) {
     let (begun, wanted) = (Instant::now(), format!("synod_monitor_log_writes {wanted}"));
     while !http(address, "GET", "/metrics", "").1.lines().any(|line| line == wanted) {
-        assert!(begun.elapsed() < scaled(PATIENCE), "not {wanted}");
+        assert!(begun.elapsed() < scaled(WAIT_TIMEOUT), "not {wanted}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -171,7 +171,7 @@ fn full_disk_loses_no_samples() {
     let (mut marks, end) = (Marks::default(), AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| marks.set(&address, &end));
-        let _ends = Ends(&end);
+        let _ends = SetOnDrop(&end);
         // Long labels fill the log quickly: 10 MB, which fits only without the ballast.
         let pad = "x".repeat(1_500);
         for batch in 0..13 {
@@ -194,6 +194,6 @@ fn full_disk_loses_no_samples() {
     cluster.kill(0);
     cluster.spawn(0);
     cluster.wait_node(0);
-    marks.are_there(&address, killed);
+    marks.assert_present(&address, killed);
     assert!(cluster.log(0).contains("No space left on device"), "{}", cluster.log(0));
 }

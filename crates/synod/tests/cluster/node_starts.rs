@@ -16,15 +16,15 @@ fn synod(args: &[&str]) -> (bool, String, String) {
 }
 
 /// A single node, started by `synod server` or `synod etcd`. It is killed on drop.
-struct Alone {
+struct SingleNode {
     child: Child,
     client: u16,
     dir: tempfile::TempDir,
 }
 
-impl Alone {
-    fn start(how: &str, args: &[&str], variables: &[(&str, &str)]) -> Alone {
-        let (dir, ports) = (tempfile::tempdir().expect("a temporary folder"), free_ports(2));
+impl SingleNode {
+    fn start(how: &str, args: &[&str], variables: &[(&str, &str)]) -> SingleNode {
+        let (dir, ports) = (tempfile::tempdir().expect("a temporary directory"), free_ports(2));
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         let log = std::fs::File::create(dir.path().join("log")).expect("log");
         let mut command = Command::new(env!("CARGO_BIN_EXE_synod"));
@@ -44,7 +44,7 @@ impl Alone {
         if how == "server" {
             command.args(["--listen-http-urls", ""]);
         }
-        Alone { child: command.spawn().expect("the server starts"), client: ports[0], dir }
+        SingleNode { child: command.spawn().expect("the server starts"), client: ports[0], dir }
     }
 
     fn log(&self) -> String {
@@ -72,7 +72,7 @@ impl Alone {
     }
 }
 
-impl Drop for Alone {
+impl Drop for SingleNode {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -89,7 +89,7 @@ fn word(socket: &UnixDatagram) -> io::Result<String> {
 /// The supervisor gets `READY=1` and `STOPPING=1`, once each.
 fn supervise(how: &str, socket: &UnixDatagram, name: &str) {
     socket.set_read_timeout(Some(scaled(Duration::from_secs(30)))).expect("a time-out");
-    let mut node = Alone::start(how, &[], &[("NOTIFY_SOCKET", name)]);
+    let mut node = SingleNode::start(how, &[], &[("NOTIFY_SOCKET", name)]);
     assert_eq!(word(socket).expect(how), "READY=1");
     let endpoint = format!("127.0.0.1:{}", node.client);
     let (ok, _, err) = synod(&["put", "a", "b", "--endpoints", &endpoint]);
@@ -102,7 +102,7 @@ fn supervise(how: &str, socket: &UnixDatagram, name: &str) {
 
 #[test]
 fn systemd_is_notified_of_ready_and_stopping() {
-    let dir = tempfile::tempdir().expect("a temporary folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("notify");
     let socket = UnixDatagram::bind(&path).expect("bound");
     supervise("etcd", &socket, path.to_str().expect("a path"));
@@ -114,7 +114,8 @@ fn systemd_is_notified_of_ready_and_stopping() {
 
     // If nothing listens on the socket, the node logs that and keeps running.
     let gone = dir.path().join("gone");
-    let node = Alone::start("server", &[], &[("NOTIFY_SOCKET", gone.to_str().expect("a path"))]);
+    let node =
+        SingleNode::start("server", &[], &[("NOTIFY_SOCKET", gone.to_str().expect("a path"))]);
     node.until("the supervisor could not be told");
     let endpoint = format!("127.0.0.1:{}", node.client);
     let (ok, _, err) = synod(&["put", "a", "b", "--endpoints", &endpoint]);
@@ -134,8 +135,8 @@ fn restart_with_different_protocol_is_rejected() {
     let dir = dir.to_str().expect("a path");
     for other in ["raft", "paxos", "zab"].into_iter().filter(|other| *other != wanted) {
         let (ok, _, err) = synod(&["server", "--protocol", other, "--data-dir", dir]);
-        let told = format!("was made with protocol {wanted} and cannot run {other}");
-        assert!(!ok && err.contains(&told), "{err}");
+        let reported = format!("was made with protocol {wanted} and cannot run {other}");
+        assert!(!ok && err.contains(&reported), "{err}");
     }
 }
 
@@ -148,15 +149,16 @@ fn unknown_environment_variables_log_a_warning() {
         ("SYNOD_NMAE", "secret"),
         ("SYNOD_TOKEN", "7"),
     ];
-    for (how, told) in [("server", &["SYNOD_NMAE"][..]), ("etcd", &["ETCD_NMAE", "SYNOD_NMAE"])] {
-        let node = Alone::start(how, &[], &given);
+    for (how, reported) in [("server", &["SYNOD_NMAE"][..]), ("etcd", &["ETCD_NMAE", "SYNOD_NMAE"])]
+    {
+        let node = SingleNode::start(how, &[], &given);
         node.until("ready to serve client requests");
         let log = node.log();
         let lines = log.lines().filter(|l| l.contains("unrecognized environment variable"));
         let given = |l: &&str| given.iter().any(|(name, _)| l.contains(name));
         let lines: Vec<&str> = lines.filter(given).collect();
-        assert_eq!(lines.len(), told.len(), "{how}: {log}");
-        for (line, name) in lines.iter().zip(told) {
+        assert_eq!(lines.len(), reported.len(), "{how}: {log}");
+        for (line, name) in lines.iter().zip(reported) {
             assert!(line.to_uppercase().contains("WARN") && line.contains(name), "{how}: {line}");
         }
         assert!(!log.contains("secret"), "{how}: {log}");

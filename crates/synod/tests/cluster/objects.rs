@@ -153,9 +153,9 @@ impl Aws {
 
     /// Runs a program from the AWS CLI's directory.
     pub fn run(&self, program: &str, args: &[&str]) -> String {
-        let (done, said) = self.try_run(program, args);
-        assert!(done, "{args:?}: {said}");
-        said
+        let (done, printed) = self.try_run(program, args);
+        assert!(done, "{args:?}: {printed}");
+        printed
     }
 
     /// Returns whether the program succeeded, and its output.
@@ -187,8 +187,8 @@ fn variables(keys: &str) -> Vec<(String, String)> {
 pub fn url(cluster: &Cluster, i: usize) -> String {
     let mut url = String::new();
     until("its address", || {
-        let said = cluster.log(i);
-        let line = said.lines().rfind(|line| line.contains("ready to serve objects"));
+        let printed = cluster.log(i);
+        let line = printed.lines().rfind(|line| line.contains("ready to serve objects"));
         url = line.and_then(|l| l.split("url=\"").nth(1)?.split('"').next()).unwrap_or("").into();
         !url.is_empty()
     });
@@ -197,14 +197,14 @@ pub fn url(cluster: &Cluster, i: usize) -> String {
 
 /// Reads all files under a directory. Skips a node's unfinished files, which may vanish meanwhile.
 fn tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let (mut all, mut folders) = (BTreeMap::new(), vec![dir.to_owned()]);
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(&folder).into_iter().flatten().flatten() {
+    let (mut all, mut dirs) = (BTreeMap::new(), vec![dir.to_owned()]);
+    while let Some(temp_dir) = dirs.pop() {
+        for entry in std::fs::read_dir(&temp_dir).into_iter().flatten().flatten() {
             let path = entry.path();
             if path.ends_with("unfinished") {
                 continue;
             } else if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
             } else {
                 let name = path.strip_prefix(dir).expect("below it").to_owned();
                 all.insert(name, std::fs::read(&path).expect("a file"));
@@ -234,13 +234,13 @@ fn directory_round_trips_after_node_loses_its_data() {
     let mut cluster = Cluster::with_settings(3, &["--listen-s3-urls", "http://127.0.0.1:0"]);
     let aws = Aws::of(&cluster);
     let urls: Vec<String> = (0..3).map(|i| url(&cluster, i)).collect();
-    let (from, back) = (cluster.folder().join("from"), cluster.folder().join("back"));
+    let (from, back) = (cluster.dir().join("from"), cluster.dir().join("back"));
     for (n, name) in ["large", "a/b c+d&e%20.txt", "a/ä/ö", "a/empty", "same as/a folder"]
         .into_iter()
         .enumerate()
     {
         let path = from.join(name);
-        std::fs::create_dir_all(path.parent().expect("a folder")).expect("a folder");
+        std::fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
         let length = [LARGE, 100, 70_000, 0, 65_536][n];
         std::fs::write(path, noise(n, length)).expect("a file");
     }
@@ -271,8 +271,8 @@ fn directory_round_trips_after_node_loses_its_data() {
     let whole = copies(&cluster, (victim + 1) % 3);
     until("all copies", || copies(&cluster, victim) == whole);
     let explained = run(&cluster.endpoints(), &["object", "explain", "backup/x/later"]);
-    let said = text(&explained.stdout);
-    assert!(said.contains("all copies are whole"), "{said}{}", text(&explained.stderr));
+    let printed = text(&explained.stdout);
+    assert!(printed.contains("all copies are whole"), "{printed}{}", text(&explained.stderr));
 
     // The node has all replicas again, so the others may lose theirs as long as a quorum remains.
     std::fs::remove_dir_all(&back).expect("removed");
@@ -298,7 +298,7 @@ fn is_there(nodes: usize, killed: usize) {
     let urls: Vec<String> = (0..nodes).map(|i| url(&cluster, i)).collect();
     aws.s3(&urls[0], &["mb", "s3://busy"]);
     let urls: Vec<&str> = urls.iter().map(String::as_str).collect();
-    let stop = cluster.folder().join("stop");
+    let stop = cluster.dir().join("stop");
     let args = [&["-c", WRITER, stop.to_str().expect("a path")], &urls[..]].concat();
     let written = std::thread::scope(|scope| {
         let writer = scope.spawn(|| aws.run("python", &args));
@@ -324,7 +324,7 @@ fn is_there(nodes: usize, killed: usize) {
         writer.join().expect("the writer ends")
     });
     assert!(written.lines().count() > 5, "{written}");
-    let list = cluster.folder().join("written");
+    let list = cluster.dir().join("written");
     std::fs::write(&list, &written).expect("a file");
     for i in [0, nodes / 2, nodes - 1] {
         aws.run("python", &["-c", READER, &url(&cluster, i), list.to_str().expect("a path")]);
@@ -383,14 +383,15 @@ fn access_keys_follow_user_roles_and_deletion() {
     assert!(!none.status.success() && text(&none.stderr).contains("no user"), "{none:?}");
     let pair = run(&endpoints, &["object", "key", "ann"]);
     aws.keys = variables(&text(&pair.stdout));
-    let file = cluster.folder().join("file");
+    let file = cluster.dir().join("file");
     std::fs::write(&file, "data").expect("a file");
     let file = file.to_str().expect("a path");
     aws.s3(&url, &["cp", file, "s3://photos/x"]);
     assert_eq!(aws.s3(&url, &["ls"]).lines().count(), 1);
     let refused = |why: &str, args: &[&str]| {
-        let (done, said) = aws.try_run("aws", &[&["--endpoint-url", &*url, "s3"], args].concat());
-        assert!(!done && said.contains(why), "{args:?}: {said}");
+        let (done, printed) =
+            aws.try_run("aws", &[&["--endpoint-url", &*url, "s3"], args].concat());
+        assert!(!done && printed.contains(why), "{args:?}: {printed}");
     };
     refused("AccessDenied", &["cp", file, "s3://other/x"]);
     ctl(&["role", "revoke-permission", "pictures", "synod/s3/photos/", "--prefix"]);
@@ -406,7 +407,7 @@ fn bucket_policy_grants_access_and_is_explained() {
     let endpoints = cluster.endpoints();
     let user = ["--endpoints", &*endpoints, "user", "add", "ann:secret"];
     assert!(common::output(&common::etcdctl(), &user).0);
-    let file = cluster.folder().join("file");
+    let file = cluster.dir().join("file");
     std::fs::write(&file, "data").expect("a file");
     let file = file.to_str().expect("a path");
     aws.s3(&url, &["mb", "s3://photos"]);
@@ -426,12 +427,12 @@ fn bucket_policy_grants_access_and_is_explained() {
     ];
     aws.run("aws", &put);
     let explained = run(&endpoints, &["object", "explain", "photos/x", "--as", "ann"]);
-    let said = text(&explained.stdout);
-    assert!(said.contains("s3:GetObject is allowed: the bucket's policy"), "{said}");
-    assert!(said.contains("s3:PutObject is refused: None of the roles"), "{said}");
+    let printed = text(&explained.stdout);
+    assert!(printed.contains("s3:GetObject is allowed: the bucket's policy"), "{printed}");
+    assert!(printed.contains("s3:PutObject is refused: None of the roles"), "{printed}");
     aws.keys = variables(&text(&run(&endpoints, &["object", "key", "ann"]).stdout));
     assert_eq!(aws.s3(&url, &["cp", "s3://photos/x", "-"]), "data");
-    let (done, said) =
+    let (done, printed) =
         aws.try_run("aws", &["--endpoint-url", &url, "s3", "cp", file, "s3://photos/y"]);
-    assert!(!done && said.contains("AccessDenied"), "{said}");
+    assert!(!done && printed.contains("AccessDenied"), "{printed}");
 }

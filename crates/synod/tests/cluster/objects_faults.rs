@@ -72,12 +72,12 @@ def read(key):
 list(ThreadPoolExecutor(4).map(read, may))
 print(len(listed))";
 
-struct Five {
+struct FiveNodes {
     cluster: Cluster,
     urls: Vec<String>,
 }
 
-impl Five {
+impl FiveNodes {
     fn spawn(&mut self, i: usize) {
         self.cluster.spawn_with(i, &["--listen-s3-urls", &self.urls[i]]);
     }
@@ -91,7 +91,7 @@ impl Five {
     }
 
     /// Restarts the leader while another node is paused.
-    fn shake(&mut self, round: usize) {
+    fn restart_leader(&mut self, round: usize) {
         let leader = self.cluster.leader();
         let other = (leader + 1 + round % (NODES - 1)) % NODES;
         self.cluster.signal(other, "-STOP");
@@ -100,18 +100,18 @@ impl Five {
     }
 
     /// Whether all nodes respond and have all their replicas.
-    fn is_whole(&self) -> bool {
-        let told = run(&self.cluster.endpoints(), &["object", "status", "--output", "json"]);
-        let all: Vec<Value> = serde_json::from_slice(&told.stdout).unwrap_or_default();
+    fn is_fully_replicated(&self) -> bool {
+        let reported = run(&self.cluster.endpoints(), &["object", "status", "--output", "json"]);
+        let all: Vec<Value> = serde_json::from_slice(&reported.stdout).unwrap_or_default();
         all.len() == NODES && all.iter().all(|node| node["status"]["missing"] == 0)
     }
 
     /// The replica and shard files on the disk that will be corrupted.
     fn files(&self) -> Vec<PathBuf> {
-        let folders =
-            std::fs::read_dir(self.cluster.nodes[0].dir.join("objects")).expect("objects");
-        let folders = folders.flatten().filter(|folder| folder.file_name() != "unfinished");
-        let files = folders.flat_map(|folder| std::fs::read_dir(folder.path()).expect("a folder"));
+        let dirs = std::fs::read_dir(self.cluster.nodes[0].dir.join("objects")).expect("objects");
+        let dirs = dirs.flatten().filter(|temp_dir| temp_dir.file_name() != "unfinished");
+        let files =
+            dirs.flat_map(|temp_dir| std::fs::read_dir(temp_dir.path()).expect("a directory"));
         files.flatten().map(|file| file.path()).collect()
     }
 
@@ -146,10 +146,10 @@ impl Five {
 fn acknowledged_objects_survive_losing_two_of_five_disks() {
     let count = std::env::var("SYNOD_OBJECTS").unwrap_or_else(|_| "2000".into());
     let urls = free_ports(NODES).iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
-    let mut five = Five { cluster: Cluster::prepare(NODES, &[]), urls };
+    let mut five = FiveNodes { cluster: Cluster::prepare(NODES, &[]), urls };
     (0..NODES).for_each(|i| five.spawn(i));
     five.cluster.wait_ready();
-    until("five nodes with objects", || five.is_whole());
+    until("five nodes with objects", || five.is_fully_replicated());
     let (aws, urls) = (Aws::of(&five.cluster), five.urls.clone());
     aws.s3(&urls[0], &["mb", "s3://busy"]);
     let args: Vec<&str> =
@@ -162,7 +162,7 @@ fn acknowledged_objects_survive_losing_two_of_five_disks() {
         while !clients.is_finished() {
             // A new leader evaluates lifecycle rules after 15 s.
             std::thread::sleep(Duration::from_secs(if rounds % 3 == 2 { 20 } else { 5 }));
-            five.shake(rounds);
+            five.restart_leader(rounds);
             rounds += 1;
             if damaged == 0 && five.files().len() >= enough {
                 damaged = five.lose_two_disks();
@@ -171,15 +171,15 @@ fn acknowledged_objects_survive_losing_two_of_five_disks() {
         clients.join().expect("the clients end")
     });
     assert!(damaged > 0, "the disk never had {enough} files to be damaged");
-    five.shake(0);
-    let list = five.cluster.folder().join("may");
+    five.restart_leader(0);
+    let list = five.cluster.dir().join("may");
     std::fs::write(&list, may).expect("a file");
     let read =
         |i: usize| aws.run("python", &["-c", READER, &urls[i], list.to_str().expect("a path")]);
     let kept = read(1);
     let scrub = run(&five.cluster.endpoints(), &["object", "scrub"]);
     assert!(scrub.status.success(), "{}{}", text(&scrub.stdout), text(&scrub.stderr));
-    until("all copies", || five.is_whole());
+    until("all copies", || five.is_fully_replicated());
     // Force reads from the two repaired nodes.
     [2, 3].into_iter().for_each(|i| five.cluster.kill(i));
     five.cluster.leader();

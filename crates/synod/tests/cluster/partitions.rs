@@ -171,7 +171,7 @@ fn cluster_recovers_when_only_lagging_node_reaches_majority() {
     let pairs = || others.iter().flat_map(|a| others.iter().map(move |b| (*a, *b)));
     let cut = |net: &Net| {
         pairs().filter(|(a, b)| a < b).for_each(|(a, b)| net.cut_both(a, b));
-        others.iter().for_each(|o| net.mend_both(hub, *o));
+        others.iter().for_each(|o| net.heal_both(hub, *o));
     };
     cut(cluster.net());
     let took = within(GAP_MAX, "everyone writes", || (0..5).all(|i| writes(&cluster, i, 8)));
@@ -227,9 +227,9 @@ fn random(seed: u64) {
 fn test_proxy_cuts_delays_and_heals() {
     let port = common::free_ports(1)[0];
     let echo = TcpListener::bind(("127.0.0.1", port)).expect("a port");
-    let net = Net::before(&[echo.local_addr().expect("bound").port()]);
-    net.learn(7, 1);
-    net.learn(8, 0);
+    let net = Net::in_front_of(&[echo.local_addr().expect("bound").port()]);
+    net.register_member(7, 1);
+    net.register_member(8, 0);
     std::thread::spawn(move || {
         for mut stream in echo.incoming().flatten() {
             std::thread::spawn(move || {
@@ -294,7 +294,7 @@ fn waiters_fail_over_from_partitioned_member() {
     let session = second.clone();
     let lock = runtime.spawn(async move { session.lock("l").await.map(|l| l.token()) });
     let session = second.clone();
-    let office = runtime.spawn(async move {
+    let leadership = runtime.spawn(async move {
         let candidate = session.stand("e", Candidacy::default()).await?;
         candidate.campaign().await.map(|l| l.token())
     });
@@ -336,7 +336,7 @@ fn waiters_fail_over_from_partitioned_member() {
         well.put("k", "last", 0).await.expect("written");
         let done = async {
             lock.await.expect("the task").expect("its turn");
-            office.await.expect("the task").expect("the office");
+            leadership.await.expect("the task").expect("the office");
             follows.await.expect("the task");
             observes.await.expect("the task");
             waits.await.expect("the task").expect_err("it knows no other member");

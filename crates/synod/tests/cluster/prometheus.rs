@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use synod_testkit::{require_peer, scaled};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A short scrape interval keeps the tests fast.
 const SETTINGS: [&str; 4] = ["--monitor-scrape-ms", "200", "--monitor-sync-ms", "200"];
 
@@ -30,7 +30,7 @@ pub struct Prometheus {
 
 impl Prometheus {
     pub fn start(config: &str) -> Prometheus {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("prometheus.yml"), config).expect("written");
         let address = format!("127.0.0.1:{}", free_ports(1)[0]);
         let process = Command::new(program("prometheus"))
@@ -49,7 +49,7 @@ impl Prometheus {
             || http(&server.address, "GET", "/-/ready", "").0 != 200
         {
             let log = || std::fs::read_to_string(server.dir.path().join("log")).unwrap_or_default();
-            assert!(begun.elapsed() < scaled(PATIENCE), "prometheus is not ready: {}", log());
+            assert!(begun.elapsed() < scaled(WAIT_TIMEOUT), "prometheus is not ready: {}", log());
             std::thread::sleep(Duration::from_millis(50));
         }
         server
@@ -64,7 +64,7 @@ impl Drop for Prometheus {
 }
 
 /// Queries any Prometheus-compatible API, and returns the first value and the full response.
-fn ask(address: &str, query: &str) -> (Option<String>, Value) {
+fn instant_query(address: &str, query: &str) -> (Option<String>, Value) {
     let query: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
     let (_, body) = http(address, "GET", &format!("/api/v1/query?query={query}"), "");
     let answer: Value = serde_json::from_str(&body).unwrap_or_default();
@@ -75,11 +75,11 @@ fn ask(address: &str, query: &str) -> (Option<String>, Value) {
 pub fn until(address: &str, query: &str, wanted: &str) {
     let begun = Instant::now();
     loop {
-        let (value, answer) = ask(address, query);
+        let (value, answer) = instant_query(address, query);
         if value.as_deref() == Some(wanted) {
             return;
         }
-        assert!(begun.elapsed() < scaled(PATIENCE), "{query} is not {wanted}: {answer}");
+        assert!(begun.elapsed() < scaled(WAIT_TIMEOUT), "{query} is not {wanted}: {answer}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -110,17 +110,17 @@ fn prometheus_scrapes_federates_remote_writes_and_reads() {
     until(&first, "count(up{job=\"synod\",from=\"real\"} == 1)", "3");
     // Remote read returns a series pushed only to Synod. Prometheus also matches on its external
     // labels.
-    let (status, told) = http(&first, "PUT", "/metrics/job/pushed/from/real", "only_here 42\n");
-    assert_eq!(status, 200, "{told}");
+    let (status, reported) = http(&first, "PUT", "/metrics/job/pushed/from/real", "only_here 42\n");
+    assert_eq!(status, 200, "{reported}");
     until(real, "only_here{job=\"pushed\"}", "42");
     // Every node responds with the data of all nodes.
     let typed = "# TYPE typed_here counter\n# HELP typed_here So.\ntyped_here 1\n";
     assert_eq!(http(&first, "PUT", "/metrics/job/pushed/typed/yes", typed).0, 200);
     for node in 0..3 {
-        let ask = |path: &str| http(&cluster.endpoint(node), "GET", path, "").1;
-        let page = ask("/federate?match%5B%5D=only_here");
+        let instant_query = |path: &str| http(&cluster.endpoint(node), "GET", path, "").1;
+        let page = instant_query("/federate?match%5B%5D=only_here");
         assert!(page.lines().any(|l| l.starts_with("only_here{") && l.contains(" 42 ")), "{page}");
-        let known = ask("/api/v1/metadata?metric=typed_here");
+        let known = instant_query("/api/v1/metadata?metric=typed_here");
         assert!(known.contains(r#"{"type":"counter","help":"So.","unit":""}"#), "{known}");
     }
 }
@@ -129,7 +129,7 @@ fn prometheus_scrapes_federates_remote_writes_and_reads() {
 fn synod_scrapes_and_writes_to_a_real_prometheus() {
     let prometheus = Prometheus::start("global: {scrape_interval: 1s}\n");
     let real = prometheus.address.clone();
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let config = dir.path().join("prometheus.yml").to_string_lossy().into_owned();
     let text = format!(
         "global: {{scrape_interval: 500ms, external_labels: {{from: synod}}}}\n\
@@ -137,8 +137,8 @@ fn synod_scrapes_and_writes_to_a_real_prometheus() {
          remote_write: [{{url: \"http://{real}/api/v1/write\", queue_config: {{batch_send_deadline: 200ms}}}}]\n"
     );
     std::fs::write(&config, text).expect("written");
-    let (checked, _, told) = output(&program("promtool"), &["check", "config", &config]);
-    assert!(checked, "{told}");
+    let (checked, _, reported) = output(&program("promtool"), &["check", "config", &config]);
+    assert!(checked, "{reported}");
     let settings = [&SETTINGS[..], &["--monitor-config", &config]].concat();
     let cluster = Cluster::with_settings(1, &settings);
     let node = cluster.endpoint(0);
@@ -157,7 +157,7 @@ fn synod_scrapes_and_writes_to_a_real_prometheus() {
     cluster.signal(0, "-HUP");
     let begun = Instant::now();
     while !cluster.log(0).contains("the monitor's configuration stays as it was") {
-        assert!(begun.elapsed() < scaled(PATIENCE), "{}", cluster.log(0));
+        assert!(begun.elapsed() < scaled(WAIT_TIMEOUT), "{}", cluster.log(0));
         std::thread::sleep(Duration::from_millis(50));
     }
     until(&node, "count(up{job=\"other\"} == 1)", "1");
@@ -170,16 +170,16 @@ fn promtool_queries_a_node() {
     until(&node, "count(up)", "1");
     let url = format!("http://{node}");
     let run = |args: &[&str]| {
-        let (ok, out, told) = output(&program("promtool"), args);
-        assert!(ok, "{args:?}: {out}{told}");
+        let (ok, out, reported) = output(&program("promtool"), args);
+        assert!(ok, "{args:?}: {out}{reported}");
         out
     };
     assert!(run(&["query", "instant", &url, "up"]).contains("up{"));
     assert!(run(&["query", "range", "--step=1s", &url, "up"]).contains("up{"));
     assert!(run(&["query", "series", "--match=up", &url]).contains("instance="));
     assert!(run(&["query", "labels", &url, "job"]).contains("synod-etcd"));
-    let (ok, _, told) = output(&program("promtool"), &["query", "instant", &url, "rate(up)"]);
-    assert!(!ok && told.contains("expected type range vector"), "{told}");
+    let (ok, _, reported) = output(&program("promtool"), &["query", "instant", &url, "rate(up)"]);
+    assert!(!ok && reported.contains("expected type range vector"), "{reported}");
     let (status, page) = http(&node, "GET", "/metrics", "");
     assert_eq!(status, 200);
     // The linter may warn about names; only parse errors matter here.
@@ -192,9 +192,9 @@ fn promtool_queries_a_node() {
         .expect("promtool runs");
     std::io::Write::write_all(&mut lint.stdin.take().expect("its input"), page.as_bytes())
         .expect("written");
-    let told = lint.wait_with_output().expect("it ends");
-    let told = String::from_utf8_lossy(&told.stderr).into_owned();
-    assert!(!told.contains("error while linting"), "{told}");
+    let reported = lint.wait_with_output().expect("it ends");
+    let reported = String::from_utf8_lossy(&reported.stderr).into_owned();
+    assert!(!reported.contains("error while linting"), "{reported}");
 }
 
 #[test]
@@ -216,12 +216,12 @@ Gauge('left', 'Left.', registry=r).set(8)\n\
 pushadd_to_gateway(at, job='batch', registry=r, grouping_key={'path': '/var/tmp', 'none': ''})\n\
 push_to_gateway(at, job='gone', registry=r)\n\
 delete_from_gateway(at, job='gone')\n";
-    let (ok, out, told) = output(&peers().join("py/bin/python"), &["-c", script, &node]);
-    assert!(ok, "{out}{told}");
+    let (ok, out, reported) = output(&peers().join("py/bin/python"), &["-c", script, &node]);
+    assert!(ok, "{out}{reported}");
     until(&node, "runs_total{kind=\"full\",path=\"/var/tmp\",job=\"batch\"}", "3");
     until(&node, "left{job=\"batch\"}", "8");
     until(&node, "took_bucket{le=\"0.5\",job=\"batch\"}", "1");
-    assert_eq!(ask(&node, "left{job=\"gone\"}").0, None);
+    assert_eq!(instant_query(&node, "left{job=\"gone\"}").0, None);
 }
 
 #[test]
@@ -230,8 +230,8 @@ fn query_fans_out_and_warns_about_unreachable_nodes() {
     for node in 0..3 {
         until(&cluster.endpoint(node), "count(up{job=\"synod-etcd\"} == 1)", "3");
     }
-    let (status, told) = http(&cluster.endpoint(0), "PUT", "/metrics/job/x", "only_here 42\n");
-    assert_eq!(status, 200, "{told}");
+    let (status, reported) = http(&cluster.endpoint(0), "PUT", "/metrics/job/x", "only_here 42\n");
+    assert_eq!(status, 200, "{reported}");
     for node in 0..3 {
         until(&cluster.endpoint(node), "only_here", "42");
         // Each member's series appears exactly once on every node.
@@ -252,8 +252,8 @@ fn query_fans_out_and_warns_about_unreachable_nodes() {
     }
     // The latest push to any node defines a group, and a delete on any node removes it.
     let push = |node: usize, method: &str, body: &str| {
-        let (status, told) = http(&cluster.endpoint(node), method, "/metrics/job/y", body);
-        assert!((200..300).contains(&status), "{told}");
+        let (status, reported) = http(&cluster.endpoint(node), method, "/metrics/job/y", body);
+        assert!((200..300).contains(&status), "{reported}");
     };
     push(0, "PUT", "moving 1\nstaying 5\n");
     push(1, "POST", "moving 2\n");
@@ -269,19 +269,19 @@ fn query_fans_out_and_warns_about_unreachable_nodes() {
     cluster.kill(0);
     let begun = Instant::now();
     loop {
-        let (value, answer) = ask(&there, "only_here");
+        let (value, answer) = instant_query(&there, "only_here");
         let warnings = answer["warnings"].to_string();
         if value.is_none() && warnings.contains("node n0") && warnings.contains("did not answer") {
             break;
         }
-        assert!(begun.elapsed() < scaled(PATIENCE), "{answer}");
+        assert!(begun.elapsed() < scaled(WAIT_TIMEOUT), "{answer}");
         std::thread::sleep(Duration::from_millis(100));
     }
-    let told = Command::new(env!("CARGO_BIN_EXE_synod"))
+    let reported = Command::new(env!("CARGO_BIN_EXE_synod"))
         .args(["query", "only_here", "--endpoints", &there])
         .output()
         .expect("synod runs");
-    assert!(String::from_utf8_lossy(&told.stderr).contains("node n0"), "{told:?}");
+    assert!(String::from_utf8_lossy(&reported.stderr).contains("node n0"), "{reported:?}");
 }
 
 /// Pushes a histogram of six observations, as an OpenTelemetry SDK would.
@@ -298,8 +298,8 @@ fn push_native(node: &str) {
             {"aggregationTemporality": 2, "dataPoints": [point]}}]}],
     }]});
     let (path, kind) = ("/api/v1/otlp/v1/metrics", "Content-Type: application/json\r\n");
-    let (status, told) = http_with(node, "POST", path, kind, &body.to_string());
-    assert_eq!((status, &*told), (200, "{}"));
+    let (status, reported) = http_with(node, "POST", path, kind, &body.to_string());
+    assert_eq!((status, &*reported), (200, "{}"));
 }
 
 /// Returns the output of `synod query`.
@@ -325,12 +325,12 @@ fn native_histograms_are_shown_and_federated() {
     let drawn = printed(&node, &["took_seconds", "--range", "30s", "--step", "1s"]);
     assert!(drawn.contains("counts of histograms: 6 to 6, last 6"), "{drawn}");
 
-    let job = |more: &str| {
+    let job = |extra: &str| {
         format!(
             "global: {{scrape_interval: 500ms, scrape_timeout: 400ms}}\nscrape_configs:\n- job_name: f\n  \
              honor_labels: true\n  metrics_path: /federate\n  \
              params: {{'match[]': ['took_seconds', 'up']}}\n  \
-             static_configs: [{{targets: [\"{node}\"]}}]\n{more}"
+             static_configs: [{{targets: [\"{node}\"]}}]\n{extra}"
         )
     };
     // Federate into real Prometheus, and into another Synod at a lower resolution.

@@ -55,8 +55,8 @@ fn instance(at: &str, name: &str, port: u16) -> [Process; 2] {
     let args = ["service", "register", "web", "--instance", name, "--mode", "active/active"];
     let check = format!("tcp:{address}");
     // The default TTL is too short for a busy machine, and these tests kill no agent.
-    let more = ["--address", &address, "--check", &check, "--ttl", "15"];
-    [web, Process::start(&mut synod(at, &[&args[..], &more].concat()))]
+    let extra = ["--address", &address, "--check", &check, "--ttl", "15"];
+    [web, Process::start(&mut synod(at, &[&args[..], &extra].concat()))]
 }
 
 #[test]
@@ -134,8 +134,8 @@ fn proxy_balances_grpc_across_cluster_members() {
         let (name, address) = (i.to_string(), cluster.endpoint(i));
         let check = format!("tcp:{address}");
         let args = ["service", "register", "etcd", "--instance", &name, "--mode", "active/active"];
-        let more = ["--address", &address, "--check", &check, "--weight", "3"];
-        Process::start(&mut synod(&at, &[&args[..], &more].concat()))
+        let extra = ["--address", &address, "--check", &check, "--weight", "3"];
+        Process::start(&mut synod(&at, &[&args[..], &extra].concat()))
     };
     let _agents: Vec<_> = (0..3).map(agent).collect();
     let args = ["proxy", "--service", "etcd", "--listen", &front, "--pages", &pages];
@@ -173,7 +173,7 @@ fn services_register_through_consul_agent_api() {
     let cluster = Cluster::start(1);
     let (at, ports) = (cluster.endpoints(), free_ports(3));
     let (front, pages) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
-    let dir = cluster.folder().join("registered").display().to_string();
+    let dir = cluster.dir().join("registered").display().to_string();
     let args = ["proxy", "--listen", &front, "--pages", &pages, "--register", &dir];
     let start = || Process::start(&mut synod(&at, &args));
     let put = |path: &str, body: &str| {

@@ -40,7 +40,7 @@ impl Site {
         let cluster = Cluster::start(1);
         let (at, ports, backends) = (cluster.endpoints(), free_ports(3), free_ports(3));
         let [front, pages, dns] = [0, 1, 2].map(|i| format!("127.0.0.1:{}", ports[i]));
-        let root = cluster.folder().join("www");
+        let root = cluster.dir().join("www");
         std::fs::create_dir(&root).expect("a directory");
         std::fs::write(root.join("index.html"), PAGE).expect("written");
         std::fs::write(root.join("data"), "data").expect("written");
@@ -101,7 +101,7 @@ fn dig_resolves_a_service() {
 fn chromium_loads_a_page_and_its_data() {
     let chromium = require_program("chromium", "apt-get install chromium");
     let site = Site::start();
-    let profile = format!("--user-data-dir={}", site.cluster.folder().join("profile").display());
+    let profile = format!("--user-data-dir={}", site.cluster.dir().join("profile").display());
     let mut args = vec!["--headless", "--disable-gpu", "--disable-quic", "--no-first-run"];
     args.extend(["--disable-background-networking", "--disable-component-update"]);
     args.extend(["--disable-sync", "--virtual-time-budget=5000", "--dump-dom", &profile]);
@@ -120,7 +120,7 @@ fn h2spec_passes() {
         require_program("h2spec", "go install github.com/summerwind/h2spec/cmd/h2spec@latest");
     let openssl = require_program("openssl", "apt-get install openssl");
     let site = Site::start();
-    let file = |name: &str| site.cluster.folder().join(name).display().to_string();
+    let file = |name: &str| site.cluster.dir().join(name).display().to_string();
     let (key, cert) = (file("key"), file("cert"));
     let make = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=web";
     let make: Vec<&str> = make.split(' ').chain(["-keyout", &key, "-out", &cert]).collect();
@@ -132,6 +132,6 @@ fn h2spec_passes() {
     let _proxy = start(&mut synod(&site.cluster.endpoints(), &[&args[..], &tls].concat()));
     let url = format!("https://{listen}/data");
     until("TLS", || output(Path::new("curl"), &["-sk", &url]).1 == "data");
-    let (passed, said, _) = output(&h2spec, &["-t", "-k", "-h", "127.0.0.1", "-p", &port]);
-    assert!(passed, "{said}");
+    let (passed, printed, _) = output(&h2spec, &["-t", "-k", "-h", "127.0.0.1", "-p", &port]);
+    assert!(passed, "{printed}");
 }

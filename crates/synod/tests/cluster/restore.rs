@@ -2,7 +2,7 @@
 
 use crate::common::Cluster;
 use crate::common::http::http;
-use crate::common::shell::{from_a_shell, text};
+use crate::common::shell::{foreground_command, text};
 use crate::storage_client::{Reply, Storage, WITHIN, digest};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use synod_testkit::wait_for;
 
 fn run(endpoints: &str, args: &[&str]) -> Output {
-    let mut command = from_a_shell(env!("CARGO_BIN_EXE_synod"));
+    let mut command = foreground_command(env!("CARGO_BIN_EXE_synod"));
     command.args(args).env("SYNOD_ENDPOINTS", endpoints).output().expect("synod runs")
 }
 
@@ -27,9 +27,9 @@ fn json(cluster: &Cluster, args: &[&str]) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", text(&output.stderr)))
 }
 
-fn save(cluster: &Cluster, name: &str, more: &[&str]) -> String {
-    let file = cluster.folder().join(name).display().to_string();
-    synod(cluster, &[&["snapshot", "save", &file], more].concat()).expect("a snapshot");
+fn save(cluster: &Cluster, name: &str, extra: &[&str]) -> String {
+    let file = cluster.dir().join(name).display().to_string();
+    synod(cluster, &[&["snapshot", "save", &file], extra].concat()).expect("a snapshot");
     file
 }
 
@@ -39,7 +39,7 @@ fn restore(cluster: &Cluster, args: &[&str]) -> String {
     let members = (0..cluster.nodes.len()).map(member).collect::<Vec<_>>().join(",");
     let mut notes = String::new();
     for node in &cluster.nodes {
-        let mut command = from_a_shell(env!("CARGO_BIN_EXE_synod"));
+        let mut command = foreground_command(env!("CARGO_BIN_EXE_synod"));
         command.args(["snapshot", "restore"]).args(args).arg("--data-dir").arg(&node.dir);
         let output = command.args(["--name", &node.name, "--initial-cluster", &members]).output();
         let output = output.expect("synod runs");
@@ -51,9 +51,9 @@ fn restore(cluster: &Cluster, args: &[&str]) -> String {
 
 /// The files of objects in a data directory, relative to it.
 fn files(dir: &Path) -> BTreeSet<PathBuf> {
-    let folders = std::fs::read_dir(dir.join("objects")).expect("objects").flatten();
-    let folders = folders.filter(|folder| folder.file_name() != "unfinished");
-    let files = folders.flat_map(|folder| std::fs::read_dir(folder.path()).expect("a folder"));
+    let dirs = std::fs::read_dir(dir.join("objects")).expect("objects").flatten();
+    let dirs = dirs.filter(|temp_dir| temp_dir.file_name() != "unfinished");
+    let files = dirs.flat_map(|temp_dir| std::fs::read_dir(temp_dir.path()).expect("a directory"));
     files.flatten().map(|file| file.path().strip_prefix(dir).expect("inside").to_owned()).collect()
 }
 
@@ -61,7 +61,7 @@ fn files(dir: &Path) -> BTreeSet<PathBuf> {
 fn copy_objects(from: &Path, to: &Path) {
     for file in files(from) {
         let copy = to.join(&file);
-        std::fs::create_dir_all(copy.parent().expect("a folder")).expect("a folder");
+        std::fs::create_dir_all(copy.parent().expect("a directory")).expect("a directory");
         std::fs::copy(from.join(&file), &copy).expect("a copy");
         let written = SystemTime::now() - Duration::from_secs(2 * 86_400);
         std::fs::File::open(copy).and_then(|copy| copy.set_modified(written)).expect("a time");
@@ -80,7 +80,7 @@ impl Backup {
             let all: BTreeSet<_> = cluster.nodes.iter().map(|node| files(&node.dir)).collect();
             (all.len() == 1).then_some(()).ok_or("the disks differ")
         });
-        let disks: Vec<_> = (0..3).map(|i| cluster.folder().join(format!("{name}{i}"))).collect();
+        let disks: Vec<_> = (0..3).map(|i| cluster.dir().join(format!("{name}{i}"))).collect();
         cluster.nodes.iter().zip(&disks).for_each(|(node, disk)| copy_objects(&node.dir, disk));
         Backup { snapshot: save(cluster, name, &[]), disks }
     }

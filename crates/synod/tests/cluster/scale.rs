@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 const SESSIONS: usize = 1_000;
 const LOCKS_EACH: usize = 10;
 /// Unbounded concurrency would only measure queueing at the servers.
-const AT_A_TIME: usize = 100;
+const CONCURRENCY: usize = 100;
 const CLIENTS: usize = 12;
 
 struct Holder {
@@ -48,7 +48,7 @@ async fn all<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
 ) -> Vec<T> {
     let (mut set, mut done) = (JoinSet::new(), Vec::new());
     for number in 0..count {
-        if set.len() >= AT_A_TIME {
+        if set.len() >= CONCURRENCY {
             done.push(set.join_next().await.expect("a task").expect("its end"));
         }
         set.spawn(task(number));
@@ -152,7 +152,7 @@ fn idle_connections_do_not_exhaust_file_descriptors() {
     // Small segments need a new file descriptor every few writes.
     let small = ["--max-request-bytes", "262144", "--segment-bytes", "1048576"];
     let mut cluster = Cluster::prepare(1, &small);
-    let few = cluster.folder().join("few");
+    let few = cluster.dir().join("few");
     let script =
         format!("#!/bin/sh\nulimit -n 1024\nexec {} \"$@\"\n", env!("CARGO_BIN_EXE_synod"));
     std::fs::write(&few, script).expect("written");

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use synod_testkit::scaled;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Secure {
     address: String,
@@ -35,7 +35,7 @@ pub fn pem(name: &str) -> String {
 impl Secure {
     /// Starts a node that issues JWTs, and adds users whose passwords are their names.
     fn start() -> Secure {
-        let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(3));
+        let (dir, ports) = (tempfile::tempdir().expect("a directory"), free_ports(3));
         let url = |port: u16| format!("https://127.0.0.1:{port}");
         let tokens = format!("jwt,sign-method=ES256,priv-key={}", pem("server.key"));
         let node = Command::new(env!("CARGO_BIN_EXE_synod"))
@@ -54,7 +54,7 @@ impl Secure {
         let secure = Secure { address, zookeeper, dir, node };
         let begun = Instant::now();
         while !secure.own(&["put", "a", "1"]).0 {
-            assert!(begun.elapsed() < scaled(PATIENCE), "{:?}", secure.own(&["get", "a"]));
+            assert!(begun.elapsed() < scaled(WAIT_TIMEOUT), "{:?}", secure.own(&["get", "a"]));
             std::thread::sleep(Duration::from_millis(50));
         }
         assert!(secure.own(&["certificate", "root"]).0);
@@ -163,7 +163,7 @@ fn python_client_and_prometheus_authenticate() {
     let ask = |user: &str| output(Path::new("curl"), &["-s", "--cacert", &ca, "-u", user, &page]).1;
     let begun = Instant::now();
     while !ask("graf:graf").contains("\"from\":\"real\"") {
-        assert!(begun.elapsed() < scaled(PATIENCE), "{}", ask("graf:graf"));
+        assert!(begun.elapsed() < scaled(WAIT_TIMEOUT), "{}", ask("graf:graf"));
         std::thread::sleep(Duration::from_millis(100));
     }
     assert!(ask("prom:prom").contains("permission denied"), "{}", ask("prom:prom"));

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use synod_base::Rng;
 use synod_testkit::scaled;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum delay between two starts, in milliseconds.
 const PAUSE_MS: u64 = 2_500;
 
@@ -31,17 +31,17 @@ impl Drop for Nodes {
 }
 
 /// Sends an unauthenticated write, and returns the response, if any.
-fn knock(dir: &Path, address: &str) -> Option<String> {
+fn write_anonymously(dir: &Path, address: &str) -> Option<String> {
     let (ca, url) = (dir.join("ca.pem"), format!("https://{address}/v3/kv/put"));
     let what = ["-sm", "5", "--cacert", ca.to_str()?, "-d", r#"{"key":"YQ==","value":"Yg=="}"#];
-    let (done, said, _) = output(Path::new("curl"), &[&what[..], &[&url]].concat());
-    done.then_some(said)
+    let (done, printed, _) = output(Path::new("curl"), &[&what[..], &[&url]].concat());
+    done.then_some(printed)
 }
 
 /// Starts three nodes in random order, and probes all of them until each has rejected a write.
 fn start_one(seed: u64) {
     let mut rng = Rng::new(seed);
-    let mut nodes = Nodes(Vec::new(), tempfile::tempdir().expect("a folder"));
+    let mut nodes = Nodes(Vec::new(), tempfile::tempdir().expect("a directory"));
     let (dir, ports) = (nodes.1.path().to_owned(), free_ports(6));
     let synod = |args: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_synod"));
@@ -64,16 +64,19 @@ fn start_one(seed: u64) {
                 scope.spawn(move || {
                     let begun = Instant::now();
                     while !over.load(Ordering::Relaxed) {
-                        if let Some(said) = knock(dir, &address) {
-                            over.fetch_or(!said.contains("user name is empty"), Ordering::Relaxed);
+                        if let Some(printed) = write_anonymously(dir, &address) {
+                            over.fetch_or(
+                                !printed.contains("user name is empty"),
+                                Ordering::Relaxed,
+                            );
                             assert!(
-                                said.contains("user name is empty"),
-                                "seed {seed}, n{n}: {said}"
+                                printed.contains("user name is empty"),
+                                "seed {seed}, n{n}: {printed}"
                             );
                             refused[n].store(true, Ordering::Relaxed);
                         }
                         let all = refused.iter().all(|refused| refused.load(Ordering::Relaxed));
-                        let late = begun.elapsed() > scaled(PATIENCE);
+                        let late = begun.elapsed() > scaled(WAIT_TIMEOUT);
                         over.fetch_or(all || late, Ordering::Relaxed);
                         assert!(!late, "seed {seed}: n{n} waits for the others");
                     }

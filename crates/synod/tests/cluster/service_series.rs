@@ -10,7 +10,7 @@ use std::fs::File;
 use std::time::Duration;
 use synod_testkit::{Process, wait_for};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A web server whose task 0 is slow, and which fails requests for `/fail`.
 const SHOP: &str = "
@@ -47,7 +47,7 @@ impl Setup {
         let start_proxy = |i: usize| {
             let [front, pages, dns] =
                 [0, 1, 2].map(|n| format!("127.0.0.1:{}", listeners[3 * i + n]));
-            let log = File::create(cluster.folder().join(format!("proxy{i}.log"))).expect("a log");
+            let log = File::create(cluster.dir().join(format!("proxy{i}.log"))).expect("a log");
             let args = ["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns];
             let mut command = synod(&cluster.endpoint(i), &args);
             let process = Process::spawn(command.args(["--policy", "round_robin"]).stderr(log));
@@ -74,7 +74,7 @@ impl Setup {
         for (node, scope) in [(0, "&nodes=local"), (1, "&nodes=local"), (0, "")] {
             let address = self.cluster.endpoint(node);
             let path = format!("/api/v1/query?query={encoded}{scope}");
-            wait_for(&format!("{query} = {expected} on n{node}{scope}"), PATIENCE, || {
+            wait_for(&format!("{query} = {expected} on n{node}{scope}"), WAIT_TIMEOUT, || {
                 let (_, body) = try_http(&address, "GET", &path, "", b"").expect("a response");
                 let json: Value = serde_json::from_str(&body).unwrap_or_default();
                 let value = json["data"]["result"][0]["value"][1].as_str();
@@ -91,7 +91,7 @@ impl Setup {
 impl Drop for Setup {
     fn drop(&mut self) {
         for i in (0..2).filter(|_| std::thread::panicking()) {
-            let log = std::fs::read_to_string(self.cluster.folder().join(format!("proxy{i}.log")));
+            let log = std::fs::read_to_string(self.cluster.dir().join(format!("proxy{i}.log")));
             eprintln!("proxy {i}:\n{}", log.unwrap_or_default());
         }
     }
@@ -124,7 +124,7 @@ fn deployed_service_shows_requests_latency_and_resources_per_instance() {
     setup.expect("count({__name__=~'synod_task_.+',service='shop',node=~'n0|n1'})", 14);
     setup.expect("count(synod_task_cpu_seconds_total > 0 and synod_task_open_files > 2)", 2);
 
-    let top = wait_for("the slow instance in `synod top`", PATIENCE, || {
+    let top = wait_for("the slow instance in `synod top`", WAIT_TIMEOUT, || {
         // Keeps requests within the window of the rates, however slow the machine is.
         assert_eq!([setup.get(0, "/shop/"), setup.get(0, "/shop/")], [200, 200]);
         let json = setup.synod(&["top", "shop", "--output", "json"]);

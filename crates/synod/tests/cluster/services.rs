@@ -32,17 +32,17 @@ while :; do date +%s%N >"$LOG.$SYNOD_INSTANCE"; sleep 0.05; done
 const PROMOTED: &str = r#"echo "promoted $SYNOD_INSTANCE $SYNOD_TOKEN" >>"$LOG""#;
 
 impl Agent {
-    fn start(at: &str, dir: &Path, name: &str, more: &[&str]) -> Agent {
+    fn start(at: &str, dir: &Path, name: &str, extra: &[&str]) -> Agent {
         let (healthy, log) = (dir.join(format!("{name}.up")), dir.join("log"));
         std::fs::write(&healthy, "").expect("a file");
         let check = format!("exec:test -e {}", healthy.display());
         let mut args = vec!["service", "register", "web", "--instance", name, "--check", &check];
         args.extend(["--every", "100", "--address", "127.0.0.1:1"]);
-        if !more.contains(&"--on-promote") {
+        if !extra.contains(&"--on-promote") {
             args.extend(["--on-promote", PROMOTED]);
         }
         args.extend(["--on-demote", "echo \"demoted $SYNOD_INSTANCE\" >>\"$LOG\""]);
-        args.extend(more);
+        args.extend(extra);
         args.extend(["--", "sh", "-c", WORK]);
         let child =
             synod(at, &args).env("LOG", log).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
@@ -119,9 +119,9 @@ fn in_order(log: &[String], killed: &[&str]) {
 fn health_distinguishes_slow_start_from_crash_loop() {
     let cluster = Cluster::start(1);
     let at = cluster.endpoints();
-    let register = |name: &str, more: &[&str]| {
+    let register = |name: &str, extra: &[&str]| {
         let mut agent = synod(&at, &["service", "register", "web", "--instance", name]);
-        agent.args(["--mode", "active/active"]).args(more);
+        agent.args(["--mode", "active/active"]).args(extra);
         let child = agent.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts");
         Agent { child, healthy: PathBuf::new() }
     };
@@ -143,7 +143,7 @@ fn health_distinguishes_slow_start_from_crash_loop() {
 #[test]
 fn passive_instance_takes_over_from_active() {
     let cluster = Cluster::start(3);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let dir = dir.path();
     let health = || run(&at, &["service", "health", "web"]);
     assert_eq!(health().status.code(), Some(1));
@@ -198,10 +198,10 @@ fn passive_instance_takes_over_from_active() {
 #[test]
 fn active_active_mode_activates_all_healthy_instances() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
-    let more = ["--mode", "active/active"];
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let extra = ["--mode", "active/active"];
     let agents: Vec<Agent> =
-        ["a", "b"].iter().map(|n| Agent::start(&at, dir.path(), n, &more)).collect();
+        ["a", "b"].iter().map(|n| Agent::start(&at, dir.path(), n, &extra)).collect();
     until("both", || with(&at, " active ").len() == 2);
     std::fs::remove_file(&agents[0].healthy).expect("removed");
     until("one", || with(&at, " active ") == ["b"]);
@@ -212,7 +212,7 @@ fn active_active_mode_activates_all_healthy_instances() {
 #[test]
 fn failed_promotion_lets_another_instance_take_over() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let broken = Agent::start(&at, dir.path(), "broken", &["--on-promote", "exit 9"]);
     until("its refusal", || with(&at, "failing: could not be promoted: exit 9") == ["broken"]);
     let _whole = Agent::start(&at, dir.path(), "whole", &[]);
@@ -225,9 +225,9 @@ fn failed_promotion_lets_another_instance_take_over() {
 #[test]
 fn self_reporting_instance_fails_when_reports_stop() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
-    let more = ["--check", "ttl:60", "--phi-pause", "300"];
-    let _agent = Agent::start(&at, dir.path(), "a", &more);
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let extra = ["--check", "ttl:60", "--phi-pause", "300"];
+    let _agent = Agent::start(&at, dir.path(), "a", &extra);
     until("its record", || !with(&at, "passive").is_empty());
     assert!(active(&at).is_none(), "it has not reported yet");
     let report = |what: &str| {
@@ -271,7 +271,7 @@ while :; do sleep 0.05; done
 #[test]
 fn command_shuts_down_before_successor_starts() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let start = |name: &str| {
         let args = ["service", "register", "web", "--instance", name, "--", "sh", "-c", SLOW];
         let mut command = synod(&at, &args);
@@ -292,7 +292,7 @@ fn command_shuts_down_before_successor_starts() {
 #[test]
 fn interrupted_hook_is_killed_with_its_children() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let hook = r#"echo begun >>"$LOG"; sh -c 'sleep 2; echo "promoted late" >>"$LOG"'; true"#;
     let mut agent = Agent::start(&at, dir.path(), "a", &["--on-promote", hook]);
     until("its hook", || !log(dir.path()).is_empty());
@@ -310,7 +310,7 @@ fn interrupted_hook_is_killed_with_its_children() {
 #[test]
 fn duplicate_instance_and_conflicting_mode_are_rejected() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let _a = Agent::start(&at, dir.path(), "a", &[]);
     until("a", || active(&at).as_deref() == Some("a"));
     let refused = |args: &[&str], why: &str| {
@@ -338,12 +338,12 @@ fn duplicate_instance_and_conflicting_mode_are_rejected() {
 #[test]
 fn active_instance_stops_when_it_loses_leadership() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let promoted = format!(r#"{PROMOTED}; echo "$SYNOD_SEQUENCER" >"$LOG.sequencer""#);
-    let more = ["--on-promote", &promoted[..], "--ttl", "60"];
-    let _a = Agent::start(&at, dir.path(), "a", &more);
+    let extra = ["--on-promote", &promoted[..], "--ttl", "60"];
+    let _a = Agent::start(&at, dir.path(), "a", &extra);
     until("a", || active(&at).as_deref() == Some("a"));
-    let _b = Agent::start(&at, dir.path(), "b", &more);
+    let _b = Agent::start(&at, dir.path(), "b", &extra);
     until("b", || with(&at, " healthy").len() == 2);
     let sequencer = std::fs::read_to_string(dir.path().join("log.sequencer")).expect("its own");
     let release = v1::LockReleaseRequest { sequencer: sequencer.trim().to_owned() };
@@ -360,7 +360,7 @@ fn active_instance_stops_when_it_loses_leadership() {
 #[test]
 fn instances_remain_candidates_after_manual_failover() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let mut a = Agent::start(&at, dir.path(), "a", &[]);
     until("a", || active(&at).as_deref() == Some("a"));
     let _b = Agent::start(&at, dir.path(), "b", &[]);
@@ -402,9 +402,9 @@ fn quorum_loss_has_distinct_exit_code() {
 #[test]
 fn silence_fails_immediately_and_failure_reason_is_updated() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
-    let more = ["--check", "ttl:60", "--fall", "600", "--rise", "1"];
-    let _agent = Agent::start(&at, dir.path(), "a", &more);
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let extra = ["--check", "ttl:60", "--fall", "600", "--rise", "1"];
+    let _agent = Agent::start(&at, dir.path(), "a", &extra);
     until("its record", || !with(&at, "passive").is_empty());
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let client = runtime.block_on(synod_client::Client::connect([&at])).expect("an endpoint");
@@ -441,8 +441,9 @@ fn services_work_without_an_agent() {
     };
     let session =
         ask("session/open", r#"{"ttl_s": 60}"#)["session"].as_str().expect("an id").to_owned();
-    let register = |more: &str| {
-        let own = format!(r#"{{"service": "web", "instance": "a", "session": "{session}"{more}}}"#);
+    let register = |extra: &str| {
+        let own =
+            format!(r#"{{"service": "web", "instance": "a", "session": "{session}"{extra}}}"#);
         ask("service/register", &own)
     };
     let done = register(r#", "mode": "ACTIVE_ACTIVE", "health": "HEALTHY", "active": true"#);
@@ -464,18 +465,18 @@ fn services_work_without_an_agent() {
 #[test]
 fn agent_survives_closed_stderr() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let healthy = dir.path().join("a.up");
     std::fs::write(&healthy, "").expect("a file");
     let check = format!("exec:test -e {}", healthy.display());
     let args = ["service", "register", "web", "--instance", "a", "--check", &check];
-    let more = ["--every", "50", "--on-demote", "echo demoted >>\"$LOG\""];
-    let mut command = synod(&at, &[&args[..], &more].concat());
+    let extra = ["--every", "50", "--on-demote", "echo demoted >>\"$LOG\""];
+    let mut command = synod(&at, &[&args[..], &extra].concat());
     command.env("LOG", dir.path().join("log")).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut agent = Agent { child: command.spawn().expect("it starts"), healthy };
     let mut line = String::new();
-    let said = agent.child.stderr.take().expect("piped");
-    BufReader::new(said).read_line(&mut line).expect("a line");
+    let printed = agent.child.stderr.take().expect("piped");
+    BufReader::new(printed).read_line(&mut line).expect("a line");
     assert!(line.contains("is healthy"), "{line}");
     until("its office", || active(&at).is_some());
     std::fs::remove_file(&agent.healthy).expect("removed");
@@ -485,8 +486,8 @@ fn agent_survives_closed_stderr() {
 }
 
 /// Starts an agent with a custom command.
-fn agent_of(at: &str, dir: &Path, name: &str, more: &[&str], command: &str) -> Agent {
-    let args = [&["service", "register", "web", "--instance", name], more];
+fn agent_of(at: &str, dir: &Path, name: &str, extra: &[&str], command: &str) -> Agent {
+    let args = [&["service", "register", "web", "--instance", name], extra];
     let mut process = synod(at, &[&args.concat()[..], &["--", "sh", "-c", command]].concat());
     process.env("LOG", dir.join("log")).stdout(Stdio::null()).stderr(Stdio::null());
     Agent { child: process.spawn().expect("it starts"), healthy: PathBuf::new() }
@@ -509,7 +510,7 @@ fn is_alive(process: u32) -> bool {
 #[test]
 fn session_loss_kills_descendants_outside_process_group() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let work = r#"setsid sh -c 'echo $$ >"$LOG.$SYNOD_SESSION"; exec sleep 1000' & wait"#;
     let _a = agent_of(&at, dir.path(), "a", &["--ttl", "60"], work);
     until("a", || active(&at).is_some());
@@ -528,7 +529,7 @@ fn session_loss_kills_descendants_outside_process_group() {
 #[test]
 fn paused_agent_does_not_cause_two_active_instances() {
     let cluster = Cluster::start(3);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let dir = dir.path();
     let a = Agent::start(&at, dir, "a", &[]);
     until("a", || active(&at).as_deref() == Some("a"));
@@ -556,7 +557,7 @@ fn paused_agent_does_not_cause_two_active_instances() {
 #[test]
 fn http_and_tcp_checks_determine_health() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let page = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = page.local_addr().expect("its address");
     let status = std::sync::Arc::new(std::sync::atomic::AtomicU16::new(204));
@@ -570,8 +571,8 @@ fn http_and_tcp_checks_determine_health() {
         }
     });
     let checks = [format!("http://{address}/health"), format!("tcp:{address}")];
-    let more = ["--check", &checks[0], "--check", &checks[1], "--every", "100"];
-    let _a = agent_of(&at, dir.path(), "a", &more, "exec sleep 1000");
+    let extra = ["--check", &checks[0], "--check", &checks[1], "--every", "100"];
+    let _a = agent_of(&at, dir.path(), "a", &extra, "exec sleep 1000");
     until("a", || active(&at).is_some());
     status.store(503, std::sync::atomic::Ordering::Relaxed);
     until("its failure", || with(&at, "failing") == ["a"]);
@@ -590,7 +591,7 @@ fn http_and_tcp_checks_determine_health() {
 #[test]
 fn instance_deposed_during_shutdown_is_killed_immediately() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let stubborn = r#"trap 'echo asked >"$LOG"' TERM; echo "$SYNOD_SEQUENCER" >"$LOG.sequencer"
         echo $$ >"$LOG.pid"; while :; do sleep 0.05; done"#;
     let _a = agent_of(&at, dir.path(), "a", &["--ttl", "60"], stubborn);
@@ -613,9 +614,9 @@ fn instance_deposed_during_shutdown_is_killed_immediately() {
 #[test]
 fn active_active_instance_retries_failed_promotion() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
-    let more = ["--mode", "active/active", "--on-promote", "test -f \"$LOG.ok\""];
-    let _a = Agent::start(&at, dir.path(), "a", &more);
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
+    let extra = ["--mode", "active/active", "--on-promote", "test -f \"$LOG.ok\""];
+    let _a = Agent::start(&at, dir.path(), "a", &extra);
     until("its refusal", || with(&at, "failing: could not be promoted") == ["a"]);
     std::fs::write(dir.path().join("log.ok"), "").expect("a file");
     until("its turn", || with(&at, " active ") == ["a"] && with(&at, " healthy") == ["a"]);
@@ -625,7 +626,7 @@ fn active_active_instance_retries_failed_promotion() {
 #[test]
 fn agent_demotes_its_instance_on_sighup_and_sigquit() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     for name in ["HUP", "QUIT"] {
         let mut agent = Agent::start(&at, dir.path(), name, &[]);
         until("its turn", || active(&at).as_deref() == Some(name));
@@ -640,7 +641,7 @@ fn agent_demotes_its_instance_on_sighup_and_sigquit() {
 #[test]
 fn rapid_failovers_leave_no_gap() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let _all: Vec<Agent> =
         ["a", "b", "c"].iter().map(|name| Agent::start(&at, dir.path(), name, &[])).collect();
     until("all", || with(&at, " healthy").len() == 3 && active(&at).is_some());
@@ -657,7 +658,7 @@ fn rapid_failovers_leave_no_gap() {
 #[test]
 fn failover_reports_failed_promotion() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
+    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a directory"));
     let _a = Agent::start(&at, dir.path(), "a", &[]);
     until("a", || active(&at).as_deref() == Some("a"));
     let _b = Agent::start(&at, dir.path(), "b", &["--on-promote", "exit 9"]);
@@ -677,14 +678,14 @@ fn failover_reports_failed_promotion() {
 }
 
 /// Returns the first line of an agent's stderr.
-fn first_word(at: &str, more: &[&str]) -> String {
-    let args = [&["service", "register", "web", "--instance", "x"][..], more].concat();
+fn first_stderr_line(at: &str, extra: &[&str]) -> String {
+    let args = [&["service", "register", "web", "--instance", "x"][..], extra].concat();
     let mut command = synod(at, &args);
     let child = command.stderr(Stdio::piped()).spawn().expect("it starts");
     let mut agent = Agent { child, healthy: PathBuf::new() };
     let mut line = String::new();
-    let said = agent.child.stderr.take().expect("piped");
-    BufReader::new(said).read_line(&mut line).expect("a line");
+    let printed = agent.child.stderr.take().expect("piped");
+    BufReader::new(printed).read_line(&mut line).expect("a line");
     line
 }
 
@@ -709,6 +710,6 @@ fn agent_reports_why_registration_fails() {
     assert!(list.lines().count() == 1 && !list.contains('\u{1b}'), "{list:?}");
     cluster.kill(0);
     cluster.kill(1);
-    let line = first_word(&at, &[]);
+    let line = first_stderr_line(&at, &[]);
     assert!(line.contains("the cluster does not answer"), "{line}");
 }

@@ -12,7 +12,7 @@ use synod_testkit::scaled;
 
 const SETTINGS: [&str; 6] =
     ["--monitor-scrape-ms", "200", "--slow-request-ms", "150", "--log-format", "json"];
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const OPENMETRICS: &str = "Accept: application/openmetrics-text;version=1.0.0\r\n";
 
@@ -57,7 +57,7 @@ fn slow_put(cluster: &Cluster, leader: usize, headers: &str) {
 }
 
 /// Returns a node's slow-request log entries as JSON objects.
-fn told(cluster: &Cluster, node: usize) -> Vec<Value> {
+fn slow_log_entries(cluster: &Cluster, node: usize) -> Vec<Value> {
     let log = cluster.log(node);
     let lines = log.lines().map(|l| serde_json::from_str::<Value>(l).expect("a JSON object"));
     lines.filter(|l| l["target"] == "synod::slow").map(|l| l["fields"].clone()).collect()
@@ -69,7 +69,7 @@ fn slow_request_is_found_by_trace_id() {
     let (leader, begun) = (cluster.leader(), now());
     let traced = format!("traceparent: 00-{TRACE}-00f067aa0ba902b7-01\r\n");
     slow_put(&cluster, leader, &traced);
-    let lines = told(&cluster, leader);
+    let lines = slow_log_entries(&cluster, leader);
     let line = lines.iter().find(|l| l["trace_id"] == TRACE).expect("a line of the log");
     let took = line["seconds"].as_f64().expect("a number");
     assert!(took >= 1.0, "{line}");
@@ -94,7 +94,7 @@ fn slow_request_is_found_by_trace_id() {
             if let Some(found) = all.into_iter().find(|(_, e)| e["labels"]["trace_id"] == TRACE) {
                 break found;
             }
-            assert!(waited.elapsed() < scaled(PATIENCE), "n{node} has no exemplar of it");
+            assert!(waited.elapsed() < scaled(WAIT_TIMEOUT), "n{node} has no exemplar of it");
             std::thread::sleep(Duration::from_millis(100));
         };
         assert_eq!(series["node"], cluster.nodes[leader].name, "{series}");
@@ -112,7 +112,7 @@ fn untraced_slow_request_gets_request_id() {
     let cluster = Cluster::with_settings(3, &SETTINGS);
     let leader = cluster.leader();
     slow_put(&cluster, leader, "");
-    let lines = told(&cluster, leader);
+    let lines = slow_log_entries(&cluster, leader);
     let line = lines.iter().find(|l| l["key"] == "slow").expect("a line of the log");
     let id = line["request_id"].as_str().expect("an id");
     assert!(line["trace_id"].is_null(), "{line}");

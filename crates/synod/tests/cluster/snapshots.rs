@@ -36,7 +36,7 @@ fn snapshot_commands_print_consistent_json() {
     }
     run(&["put", "k/3", "again"]);
     run(&["del", "k/7"]);
-    let file = cluster.folder().join("saved").to_str().expect("a path").to_owned();
+    let file = cluster.dir().join("saved").to_str().expect("a path").to_owned();
     let saved = json(&["snapshot", "save", &file, "--endpoints", &endpoint]);
     assert_eq!((&saved["file"], &saved["revision"]), (&file.as_str().into(), &15.into()));
     let held = json(&["snapshot", "status", &file]);
@@ -52,23 +52,23 @@ fn snapshot_commands_print_consistent_json() {
     assert!(ok && out.contains("revision 15,") && out.contains("keys 11,"), "{out}{err}");
     assert!(out.contains(&end) && out.contains(&format!("bytes {},", bytes.len())), "{out}");
 
-    let dir = cluster.folder().join("restored").to_str().expect("a path").to_owned();
+    let dir = cluster.dir().join("restored").to_str().expect("a path").to_owned();
     let restored = json(&["snapshot", "restore", &file, "--data-dir", &dir]);
-    let told = (&restored["revision"], &restored["keys"], &restored["data_dir"]);
-    assert_eq!(told, (&1_000_000_015_i64.into(), &11.into(), &dir.as_str().into()));
+    let reported = (&restored["revision"], &restored["keys"], &restored["data_dir"]);
+    assert_eq!(reported, (&1_000_000_015_i64.into(), &11.into(), &dir.as_str().into()));
     assert_eq!(restored["initial_cluster"], "default=http://127.0.0.1:2380");
 
     // With only a name, the restore uses the same defaults as `synod server`.
     let done = Command::new(env!("CARGO_BIN_EXE_synod"))
         .args(["snapshot", "restore", &file, "--name", "j", "--output", "json"])
-        .current_dir(cluster.folder())
+        .current_dir(cluster.dir())
         .output()
         .expect("synod starts");
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     let named: Value = serde_json::from_slice(&done.stdout).expect("JSON");
-    let told = (&named["data_dir"], &named["initial_cluster"]);
-    assert_eq!(told, (&"j.synod".into(), &"j=http://127.0.0.1:2380".into()));
-    assert!(cluster.folder().join("j.synod").is_dir());
+    let reported = (&named["data_dir"], &named["initial_cluster"]);
+    assert_eq!(reported, (&"j.synod".into(), &"j=http://127.0.0.1:2380".into()));
+    assert!(cluster.dir().join("j.synod").is_dir());
 }
 
 /// Runs PyPI's etcdctl and asserts that it succeeds.
@@ -130,7 +130,7 @@ impl Drop for Process {
 }
 
 /// Restores an etcd file into a new node, and checks that it has etcd's state.
-fn goes_on(file: &str, dir: &str, before: &Value, lease: &str) {
+fn check_restored_state(file: &str, dir: &str, before: &Value, lease: &str) {
     let held = json(&["snapshot", "status", file]);
     assert_eq!(held["keys"], before["count"], "{held}");
     let ports = free_ports(2);
@@ -164,10 +164,10 @@ fn goes_on(file: &str, dir: &str, before: &Value, lease: &str) {
 /// Restores both from a snapshot and from a copy of the database file.
 #[test]
 fn etcd_snapshot_restores_revisions_leases_and_users() {
-    let (folder, etcd) = (tempfile::tempdir().expect("a folder"), Etcd::start());
+    let (temp_dir, etcd) = (tempfile::tempdir().expect("a directory"), Etcd::start());
     let theirs = format!("127.0.0.1:{}", etcd.client);
     let lease = fill(etcd.channel(), &theirs);
-    let path = |name: &str| folder.path().join(name).to_str().expect("a path").to_owned();
+    let path = |name: &str| temp_dir.path().join(name).to_str().expect("a path").to_owned();
     let (saved, raw, half) = (path("etcd.db"), path("db"), path("half.db"));
     ctl(&theirs, &["snapshot", "save", &saved]);
     // The file as it is in a data directory: without the hash that saving appends.
@@ -178,7 +178,7 @@ fn etcd_snapshot_restores_revisions_leases_and_users() {
     assert!(!ok && err.contains("half.db") && err.contains("damaged"), "{err}");
     let before = pairs(&theirs, &[]);
     for (file, name) in [(&saved, "a"), (&raw, "b")] {
-        goes_on(file, &path(name), &before, &lease);
+        check_restored_state(file, &path(name), &before, &lease);
     }
 }
 
@@ -188,15 +188,15 @@ fn real_etcd_restores_snapshot_saved_from_synod() {
     let cluster = Cluster::start(1);
     let ours = cluster.endpoint(0);
     let lease = fill(async { cluster.channel(0) }, &ours);
-    let file = cluster.folder().join("etcd.db").to_str().expect("a path").to_owned();
+    let file = cluster.dir().join("etcd.db").to_str().expect("a path").to_owned();
     ctl(&ours, &["snapshot", "save", &file]);
     let before = pairs(&ours, &[]);
     // `snapshot status` scans the whole database.
-    let told = ctl(&ours, &["snapshot", "status", &file, "--write-out", "json"]);
-    let told: Value = serde_json::from_str(&told).expect("JSON");
+    let reported = ctl(&ours, &["snapshot", "status", &file, "--write-out", "json"]);
+    let reported: Value = serde_json::from_str(&reported).expect("JSON");
     let now = ctl(&ours, &["get", "k/0", "--write-out", "json"]);
     let now: Value = serde_json::from_str(&now).expect("JSON");
-    assert_eq!(told["revision"], now["header"]["revision"], "{told}");
+    assert_eq!(reported["revision"], now["header"]["revision"], "{reported}");
     let etcd = Etcd::start_from(Some(&file));
     let theirs = format!("127.0.0.1:{}", etcd.client);
     block_on(etcd.channel());
@@ -232,14 +232,14 @@ fn make_mirror_copies_keys_from_etcd() {
             .expect("etcdctl starts");
         let begun = Instant::now();
         let count = ["get", "--prefix", &prefix, "--count", "--endpoints", &cluster.endpoint(0)];
-        let mut told = String::new();
-        while told != "19\n" && begun.elapsed() < scaled(Duration::from_secs(30)) {
+        let mut reported = String::new();
+        while reported != "19\n" && begun.elapsed() < scaled(Duration::from_secs(30)) {
             std::thread::sleep(Duration::from_millis(100));
-            told = synod(&count).1;
+            reported = synod(&count).1;
         }
         mirror.kill().expect("kill");
         mirror.wait().expect("wait");
-        assert_eq!(told, "19\n");
+        assert_eq!(reported, "19\n");
         let key = format!("{prefix}0");
         let copied = json(&["get", &key, "--endpoints", &cluster.endpoint(0)]);
         assert!(copied["value"] == "v" && copied["lease"].is_null(), "{copied}");
@@ -250,13 +250,13 @@ fn make_mirror_copies_keys_from_etcd() {
 #[test]
 fn concurrent_snapshot_saves_do_not_collide() {
     let cluster = Cluster::start(1);
-    let (folder, endpoint) = (cluster.folder().join("b"), cluster.endpoint(0));
-    std::fs::create_dir(&folder).expect("a folder");
-    let own = folder.join("etcd.part");
+    let (temp_dir, endpoint) = (cluster.dir().join("b"), cluster.endpoint(0));
+    std::fs::create_dir(&temp_dir).expect("a directory");
+    let own = temp_dir.join("etcd.part");
     std::fs::write(&own, "mine").expect("written");
     std::thread::scope(|scope| {
         for name in ["etcd.host-a", "etcd.host-b"] {
-            let (file, endpoint) = (folder.join(name), &endpoint);
+            let (file, endpoint) = (temp_dir.join(name), &endpoint);
             scope.spawn(move || {
                 let file = file.to_str().expect("a path");
                 let (ok, _, err) = synod(&["snapshot", "save", file, "--endpoints", endpoint]);
@@ -266,5 +266,9 @@ fn concurrent_snapshot_saves_do_not_collide() {
         }
     });
     assert_eq!(std::fs::read(&own).expect("it is there"), b"mine");
-    assert_eq!(std::fs::read_dir(&folder).expect("the folder").count(), 3, "nothing else is left");
+    assert_eq!(
+        std::fs::read_dir(&temp_dir).expect("the folder").count(),
+        3,
+        "nothing else is left"
+    );
 }

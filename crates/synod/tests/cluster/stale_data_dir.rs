@@ -46,7 +46,7 @@ fn an_old_copy_is_noticed(protocol: &str) {
     let before = cluster.status(old).expect("status").header.expect("header").member_id;
     assert!(put(&cluster, old, "first"));
     stop(&mut cluster, old);
-    let (data, kept) = (cluster.nodes[old].dir.clone(), cluster.folder().join("kept"));
+    let (data, kept) = (cluster.nodes[old].dir.clone(), cluster.dir().join("kept"));
     copy(&data, &kept);
     cluster.spawn(old);
     cluster.wait_node(old);
@@ -69,8 +69,11 @@ fn an_old_copy_is_noticed(protocol: &str) {
         assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{protocol}: it gets no vote");
         std::thread::sleep(Duration::from_millis(50));
     }
-    let (well, told) = doctor(&cluster, leader);
-    assert!(!well && told.contains("older than what it has promised"), "{protocol}: {told}");
+    let (well, reported) = doctor(&cluster, leader);
+    assert!(
+        !well && reported.contains("older than what it has promised"),
+        "{protocol}: {reported}"
+    );
     // The rejoined member can form a quorum with just one other node.
     stop(&mut cluster, other);
     assert!(put(&cluster, old, "last"), "{protocol}: nothing is written with two of three");

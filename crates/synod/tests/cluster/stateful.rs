@@ -4,7 +4,7 @@ use crate::common::http::try_http;
 use crate::common::postgres::programs;
 use crate::common::shell::{run, text, until};
 use crate::common::{Cluster, free_ports};
-use crate::deploy::{Stops, load, served_by};
+use crate::deploy::{SetOnDrop, load, served_by};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
@@ -40,25 +40,25 @@ class Web(http.server.BaseHTTPRequestHandler):
     def log_message(self, *args): pass
 http.server.HTTPServer(('127.0.0.1', int(os.environ['PORT'])), Web).serve_forever()";
 
-/// Runs `synod` with the words of `line` followed by `more`. Returns its stdout, or its stderr if it
+/// Runs `synod` with the words of `line` followed by `extra`. Returns its stdout, or its stderr if it
 /// fails.
-fn try_synod(at: &str, line: &str, more: &[&str]) -> Result<String, String> {
-    let args: Vec<&str> = line.split_whitespace().chain(more.iter().copied()).collect();
+fn try_synod(at: &str, line: &str, extra: &[&str]) -> Result<String, String> {
+    let args: Vec<&str> = line.split_whitespace().chain(extra.iter().copied()).collect();
     let output = run(at, &args);
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
 #[track_caller]
-fn succeeds(at: &str, line: &str, more: &[&str]) -> String {
-    match try_synod(at, line, more) {
+fn succeeds(at: &str, line: &str, extra: &[&str]) -> String {
+    match try_synod(at, line, extra) {
         Ok(stdout) => stdout,
         Err(stderr) => panic!("synod {line}: {stderr}"),
     }
 }
 
 #[track_caller]
-fn fails_with(at: &str, line: &str, more: &[&str], wanted: &str) {
-    let result = try_synod(at, line, more);
+fn fails_with(at: &str, line: &str, extra: &[&str], wanted: &str) {
+    let result = try_synod(at, line, extra);
     assert!(result.as_ref().is_err_and(|why| why.contains(wanted)), "synod {line}: {result:?}");
 }
 
@@ -131,7 +131,7 @@ fn postgres_keeps_its_rows_through_restarts_and_an_update() {
 #[test]
 fn worker_without_a_port_deploys_and_updates() {
     let (cluster, at) = ready_node();
-    let [one, two] = ["one", "two"].map(|name| cluster.folder().join(name));
+    let [one, two] = ["one", "two"].map(|name| cluster.dir().join(name));
     let flags = "--no-port --stop-signal USR1 --stop-grace-period 1m";
     let deploy = format!("deploy mailer {flags} --command sh -c");
     succeeds(&at, &deploy, &[WORKER, one.to_str().expect("a path")]);
@@ -157,7 +157,7 @@ fn one_slow_request_runs_once_and_fails_no_other() {
     let strict =
         "--check-host a.example --check-interval 200ms --check-timeout 1s --check-failures 1";
     for (name, flags) in [("web", "--host shop.example"), ("strict", strict)] {
-        let runs = cluster.folder().join(name);
+        let runs = cluster.dir().join(name);
         let deploy =
             format!("deploy {name} --count 3 --check-path /up {flags} --command python3 -c");
         succeeds(&at, &deploy, &[SERIAL_WEB, runs.to_str().expect("a path")]);
@@ -166,7 +166,7 @@ fn one_slow_request_runs_once_and_fails_no_other() {
 
         let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
         let (slow, lost) = std::thread::scope(|scope| {
-            let stops = Stops(&stop);
+            let stops = SetOnDrop(&stop);
             let client = scope.spawn(|| load(&front, &path, &stop, &answered));
             let slow = try_http(&front, "GET", &format!("{path}slow"), "", b"");
             drop(stops);

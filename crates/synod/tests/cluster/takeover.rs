@@ -54,7 +54,7 @@ async fn write(channel: Channel, count: &AtomicU64) -> i64 {
 
 fn follow(cluster: &Cluster, i: usize, etcd: &str) -> Process {
     let members: Vec<String> = (0..3).map(|i| format!("n{i}={}", cluster.peer_url(i))).collect();
-    let (node, log) = (&cluster.nodes[i], cluster.folder().join(format!("follow{i}")));
+    let (node, log) = (&cluster.nodes[i], cluster.dir().join(format!("follow{i}")));
     let child = synod(etcd, &["takeover", "follow", "--name", &node.name])
         .args(ROOT)
         .args(["--initial-cluster", &members.join(",")])
@@ -64,12 +64,12 @@ fn follow(cluster: &Cluster, i: usize, etcd: &str) -> Process {
         .stderr(std::fs::File::create(&log).expect("a file"))
         .spawn();
     let follower = Process(child.expect("it starts"));
-    until_copy_says(cluster, i, "in step");
+    wait_for_copy_log(cluster, i, "in step");
     follower
 }
 
-fn until_copy_says(cluster: &Cluster, i: usize, words: &str) {
-    let log = cluster.folder().join(format!("follow{i}"));
+fn wait_for_copy_log(cluster: &Cluster, i: usize, words: &str) {
+    let log = cluster.dir().join(format!("follow{i}"));
     until(words, || std::fs::read_to_string(&log).is_ok_and(|log| log.contains(words)));
 }
 
@@ -112,7 +112,7 @@ fn takeover_from_etcd_loses_no_writes() {
     // This etcd is needed for the comparison and nobody renews its leases, so the operator's
     // confirmation stands in for stopping it.
     for (i, follower) in followers.iter_mut().enumerate() {
-        until_copy_says(&cluster, i, "stop etcd");
+        wait_for_copy_log(&cluster, i, "stop etcd");
         let confirm = format!("kill -USR1 {}", follower.0.id());
         assert!(Command::new("sh").args(["-c", &confirm]).status().expect("sh runs").success());
         assert!(succeeds(follower));
@@ -171,7 +171,7 @@ fn lock_is_not_reassigned_while_etcd_renews_its_lease() {
     let granted = ctl(&theirs, &["lease", "grant", "7"]);
     let clock = granted.split(' ').nth(1).expect("an id");
     drop(Switch(&theirs));
-    (0..3).for_each(|i| until_copy_says(&cluster, i, "stop etcd"));
+    (0..3).for_each(|i| wait_for_copy_log(&cluster, i, "stop etcd"));
     until("the lock's time to live to pass", || {
         let left = ctl(&theirs, &["lease", "timetolive", clock]);
         ["remaining(0s)", "remaining(-", "expired"].iter().any(|words| left.contains(words))
@@ -195,10 +195,10 @@ fn waiting_follower_fails_when_switch_is_undone() {
     ctl(&theirs, &["lease", "grant", "900"]);
     let mut copy = follow(&cluster, 0, &theirs);
     drop(Switch(&theirs));
-    until_copy_says(&cluster, 0, "stop etcd");
+    wait_for_copy_log(&cluster, 0, "stop etcd");
     ctl(&theirs, &["alarm", "disarm"]);
     assert!(!succeeds(&mut copy));
-    until_copy_says(&cluster, 0, "the switch was undone");
+    wait_for_copy_log(&cluster, 0, "the switch was undone");
     assert!(!cluster.nodes[0].dir.join("member.json").exists());
     ctl(&theirs, &["put", "writes", "work"]);
 }

@@ -13,7 +13,7 @@ fn start(command: &[&str], script: &str) -> (Cluster, Vec<u32>) {
     wait_until("the node to take jobs", || {
         text(&run(&at, &["job", "nodes"]).stdout).starts_with("n0")
     });
-    let file = cluster.folder().join("pids").display().to_string();
+    let file = cluster.dir().join("pids").display().to_string();
     let args = [command, &["--detach", "--command", "sh", "-c", script, &file]].concat();
     let output = run(&at, &args);
     assert!(output.status.success(), "{}", text(&output.stderr));

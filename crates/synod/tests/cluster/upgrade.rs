@@ -1,10 +1,10 @@
 //! Rolling restarts and upgrades under load, as `docs/operate/upgrade.md` describes them.
 
 use crate::common;
-use crate::deploy::{Stops, WEB, load};
+use crate::deploy::{SetOnDrop, WEB, load};
 
 use common::http::try_http;
-use common::shell::{from_a_shell, text};
+use common::shell::{foreground_command, text};
 use common::{Cluster, free_ports, output, peers};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -30,11 +30,11 @@ impl Clients {
             .stdout(Stdio::piped())
             .spawn()
             .expect("Python");
-        let mut said = BufReader::new(child.stdout.take().expect("its output"));
+        let mut printed = BufReader::new(child.stdout.take().expect("its output"));
         let mut line = String::new();
-        said.read_line(&mut line).expect("a line");
+        printed.read_line(&mut line).expect("a line");
         assert_eq!(line, "running\n");
-        Clients(child, said)
+        Clients(child, printed)
     }
 
     fn finish(mut self) -> serde_json::Value {
@@ -109,10 +109,10 @@ fn rolling_upgrade_loses_no_writes_or_requests() {
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.program = Some(previous.clone());
     cluster.start_all();
-    let (endpoints, installed) = (cluster.endpoints(), cluster.folder().join("synod"));
+    let (endpoints, installed) = (cluster.endpoints(), cluster.dir().join("synod"));
     install(&previous, &installed);
     let synod = |args: &[&str]| {
-        let mut command = from_a_shell(installed.to_str().expect("a path"));
+        let mut command = foreground_command(installed.to_str().expect("a path"));
         command.env("SYNOD_ENDPOINTS", &endpoints).args(args).stdin(Stdio::null());
         command
     };
@@ -130,7 +130,7 @@ fn rolling_upgrade_loses_no_writes_or_requests() {
     ports.sort_unstable();
     let [listen, front, pages, dns] = [0, 1, 2, 3].map(|i| format!("127.0.0.1:{}", ports[i]));
     let offer = format!("ports={}-{}", ports[4], ports[9]);
-    let (data, log) = (cluster.folder().join("worker"), cluster.folder().join("worker.log"));
+    let (data, log) = (cluster.dir().join("worker"), cluster.dir().join("worker.log"));
     let mut worker = synod(&["worker", "--name", "w", "--listen", &listen, "--job-offer", &offer]);
     worker.arg("--data-dir").arg(data).stderr(std::fs::File::create(&log).expect("a log"));
     let worker = Process::spawn(&mut worker);
@@ -149,7 +149,7 @@ fn rolling_upgrade_loses_no_writes_or_requests() {
 
     let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
     let failed: Vec<String> = std::thread::scope(|scope| {
-        let stops = Stops(&stop);
+        let stops = SetOnDrop(&stop);
         let clients = [(); 3].map(|()| scope.spawn(|| load(&front, "/web/", &stop, &answered)));
         replace_all(&mut cluster);
 

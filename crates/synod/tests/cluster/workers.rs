@@ -12,15 +12,15 @@ const NAMES: [&str; 5] = ["dead", "full", "good", "paused", "retired"];
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 fn start_worker(cluster: &Cluster, name: &str, port: u16) -> Process {
-    let log = File::create(cluster.folder().join(format!("{name}.log"))).expect("a log file");
+    let log = File::create(cluster.dir().join(format!("{name}.log"))).expect("a log file");
     let listen = format!("127.0.0.1:{port}");
     let mut worker = synod(&cluster.endpoints(), &["worker", "--name", name, "--listen", &listen]);
-    Process::spawn(worker.arg("--data-dir").arg(cluster.folder().join(name)).stderr(log))
+    Process::spawn(worker.arg("--data-dir").arg(cluster.dir().join(name)).stderr(log))
 }
 
 fn logs(cluster: &Cluster) -> String {
     let read = |name: &str| {
-        let log = fs::read_to_string(cluster.folder().join(format!("{name}.log")));
+        let log = fs::read_to_string(cluster.dir().join(format!("{name}.log")));
         format!("--- {name}\n{}", log.unwrap_or_default())
     };
     format!("{}--- member\n{}", NAMES.map(read).concat(), cluster.log(0))
@@ -74,13 +74,13 @@ fn wait_for_incidents(cluster: &Cluster, expected: &[(&str, &str)]) {
 fn faulty_workers_stay_listed_are_explained_and_get_no_work() {
     let cluster = Cluster::start(1);
     // The reserve of this disk is 8 MiB.
-    let _disk = Mounted::new(&cluster.folder().join("full"), "20m");
+    let _disk = Mounted::new(&cluster.dir().join("full"), "20m");
     let ports = free_ports(NAMES.len());
     let [dead, full, good, paused, retired] =
         [0, 1, 2, 3, 4].map(|i: usize| start_worker(&cluster, NAMES[i], ports[i]));
     wait_for_states(&cluster, &NAMES.map(|name| (name, "ready")));
 
-    let filler = cluster.folder().join("full/filler");
+    let filler = cluster.dir().join("full/filler");
     fs::write(&filler, vec![1_u8; 15 << 20]).expect("a large file");
     retired.signal("TERM");
     dead.signal("KILL");

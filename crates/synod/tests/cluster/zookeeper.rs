@@ -44,11 +44,11 @@ fn kazoo_recipe_tests_pass() {
         .env("PYTHONDONTWRITEBYTECODE", "1")
         .env("ZK_HOST", at)
         .env("ZOOKEEPER_VERSION", "3.9.6")
-        .current_dir(cluster.folder())
+        .current_dir(cluster.dir())
         .output()
         .expect("pytest runs");
-    let said = text(&out.stdout);
-    assert!(out.status.success() && said.contains(" passed"), "{said}{}", text(&out.stderr));
+    let printed = text(&out.stdout);
+    assert!(out.status.success() && printed.contains(" passed"), "{printed}{}", text(&out.stderr));
 }
 
 /// Kills the nodes in turn, each at least once, and restarts each after the callback returns.
@@ -95,7 +95,7 @@ fn hbase_survives_rolling_node_crashes() {
     for part in ["java.nio", "sun.nio.ch", "java.lang", "java.lang.reflect", "jdk.internal.misc"] {
         java.arg(format!("--add-opens=java.base/{part}=ALL-UNNAMED"));
     }
-    java.arg(common("Tables.java")).arg(at).arg(cluster.folder().join("hbase"));
+    java.arg(common("Tables.java")).arg(at).arg(cluster.dir().join("hbase"));
     works_under_kills(&mut cluster, &mut java);
 }
 
@@ -103,7 +103,7 @@ fn hbase_survives_rolling_node_crashes() {
 const SUPER_TEST: &str = "super:D/InIHSb7yEEbrWz8b9l71RjZJU=";
 
 /// Starts a real ZooKeeper, and returns its address.
-fn start_judge(dir: &Path) -> (Process, String) {
+fn start_real_zookeeper(dir: &Path) -> (Process, String) {
     let jars = peers().join("zookeeper/lib");
     require_peer(&jars);
     let (port, settings) = (free_ports(1)[0], dir.join("zoo.cfg"));
@@ -116,8 +116,8 @@ fn start_judge(dir: &Path) -> (Process, String) {
     java.args(["-Xmx200m", "-XX:TieredStopAtLevel=1", "-cp", &format!("{}/*", jars.display())]);
     java.arg(format!("-Dzookeeper.DigestAuthenticationProvider.superDigest={SUPER_TEST}"));
     java.arg("org.apache.zookeeper.server.ZooKeeperServerMain").arg(settings);
-    let said = std::fs::File::create(dir.join("log")).expect("a file");
-    java.stdout(said.try_clone().expect("a file")).stderr(said);
+    let printed = std::fs::File::create(dir.join("log")).expect("a file");
+    java.stdout(printed.try_clone().expect("a file")).stderr(printed);
     let judge = Process(java.spawn().expect("java runs"));
     let at = format!("127.0.0.1:{port}");
     let says_how_it_is = || {
@@ -137,13 +137,13 @@ fn start_judge(dir: &Path) -> (Process, String) {
 fn random_requests_match_real_zookeeper() {
     for seed in ["1", "2"] {
         let (cluster, at) = start();
-        let dir = cluster.folder().join("zookeeper");
-        std::fs::create_dir(&dir).expect("a folder");
-        let (_judge, judge) = start_judge(&dir);
+        let dir = cluster.dir().join("zookeeper");
+        std::fs::create_dir(&dir).expect("a directory");
+        let (_judge, judge) = start_real_zookeeper(&dir);
         let out = python().arg(common("trees.py")).args([&at, &judge, seed, "500"]).output();
         let out = out.expect("python runs");
-        let said = text(&out.stdout);
-        assert!(out.status.success(), "seed {seed}: {said}{}", text(&out.stderr));
+        let printed = text(&out.stdout);
+        assert!(out.status.success(), "seed {seed}: {printed}{}", text(&out.stderr));
         drop(cluster);
         moves_to_a_new_node(&judge);
     }
@@ -157,9 +157,9 @@ fn moves_to_a_new_node(zookeeper: &str) {
         assert!(out.status.success(), "{args:?}: {}", text(&out.stderr));
         text(&out.stdout)
     };
-    let file = cluster.folder().join("tree.snapshot").display().to_string();
-    let said = synod(&["snapshot", "zookeeper", zookeeper, &file, "--auth", "super:test"]);
-    assert!(said.starts_with("saved "), "{said}");
+    let file = cluster.dir().join("tree.snapshot").display().to_string();
+    let printed = synod(&["snapshot", "zookeeper", zookeeper, &file, "--auth", "super:test"]);
+    assert!(printed.starts_with("saved "), "{printed}");
     let at = format!("127.0.0.1:{}", free_ports(1)[0]);
     let node = &mut cluster.nodes[0];
     let (dir, peers) =
@@ -170,8 +170,12 @@ fn moves_to_a_new_node(zookeeper: &str) {
     cluster.start_all();
     let out = python().arg(common("same_tree.py")).args([&at, zookeeper]).output();
     let out = out.expect("python runs");
-    let said = text(&out.stdout);
-    assert!(out.status.success() && said.contains("all alike"), "{said}{}", text(&out.stderr));
+    let printed = text(&out.stdout);
+    assert!(
+        out.status.success() && printed.contains("all alike"),
+        "{printed}{}",
+        text(&out.stderr)
+    );
 }
 
 /// Kafka's broker and its commands.
@@ -201,9 +205,9 @@ impl Kafka {
         stdin.write_all(input.as_bytes()).expect("it reads");
         drop(stdin);
         let out = running.wait_with_output().expect("it ends");
-        let said = text(&out.stdout);
-        assert!(out.status.success(), "{class} {args:?}: {said}{}", text(&out.stderr));
-        said
+        let printed = text(&out.stdout);
+        assert!(out.status.success(), "{class} {args:?}: {printed}{}", text(&out.stderr));
+        printed
     }
 
     /// Creates a topic, then produces and consumes messages.
@@ -232,8 +236,8 @@ fn kafka_survives_rolling_node_crashes() {
     let (mut cluster, zookeeper) = start();
     let jars = peers().join("kafka/lib");
     require_peer(&jars);
-    let dir = cluster.folder().join("kafka");
-    std::fs::create_dir(&dir).expect("a folder");
+    let dir = cluster.dir().join("kafka");
+    std::fs::create_dir(&dir).expect("a directory");
     let at = format!("127.0.0.1:{}", free_ports(1)[0]);
     let settings = format!(
         "broker.id=1\nlisteners=PLAINTEXT://{at}\nzookeeper.connect={zookeeper}/kafka\n\
@@ -248,16 +252,16 @@ fn kafka_survives_rolling_node_crashes() {
     std::fs::write(dir.join("log4j.properties"), log).expect("written");
     let kafka = Kafka { jars: format!("{}/*", jars.display()), dir: dir.clone(), at };
     let mut broker = kafka.java("kafka.Kafka");
-    let said = std::fs::File::create(dir.join("log")).expect("a file");
+    let printed = std::fs::File::create(dir.join("log")).expect("a file");
     broker.arg(dir.join("server.properties")).stdin(Stdio::null()).stdout(Stdio::null());
-    let mut broker = Process(broker.stderr(said).spawn().expect("java runs"));
+    let mut broker = Process(broker.stderr(printed).spawn().expect("java runs"));
     until("Kafka", || std::net::TcpStream::connect(&kafka.at).is_ok());
     kafka.carries("before");
     let mut topics = (0..).map(|number| format!("without-{number}"));
     let kills = kill_in_turn(&mut cluster, || kafka.carries(&topics.next().unwrap_or_default()));
     println!("{kills} kills, and during each a new topic carried all its messages");
-    let said = || std::fs::read_to_string(dir.join("log")).unwrap_or_default();
-    assert!(broker.0.try_wait().expect("a process").is_none(), "Kafka has ended: {}", said());
+    let printed = || std::fs::read_to_string(dir.join("log")).unwrap_or_default();
+    assert!(broker.0.try_wait().expect("a process").is_none(), "Kafka has ended: {}", printed());
     // The broker's session survived, so it never had to register again.
-    assert!(!said().contains("Session expired"), "{}", said());
+    assert!(!printed().contains("Session expired"), "{}", printed());
 }

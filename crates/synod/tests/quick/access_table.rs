@@ -14,7 +14,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use synod_testkit::scaled;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The callers and their certificates. `stranger` has root's name from another CA; `ann` has no
 /// permissions; `app` has every permission but is not root; `reader` has read-only access to the
@@ -66,7 +66,7 @@ impl Processes {
 
 /// Sends one caller's requests to one address, and returns whether each was allowed, or `None` if
 /// the handshake failed.
-fn ask(of: &Processes, address: &str, caller: &str, asked: &[Asked]) -> Option<Vec<bool>> {
+fn send_probes(of: &Processes, address: &str, caller: &str, asked: &[Probe]) -> Option<Vec<bool>> {
     let mut config = String::new();
     let (ca, cert, key) = (of.at("ca.pem"), of.at("root.pem"), of.at("root.key"));
     let own = |name: &str| (of.at(&format!("{name}.pem")), of.at(&format!("{name}.key")));
@@ -88,10 +88,10 @@ fn ask(of: &Processes, address: &str, caller: &str, asked: &[Asked]) -> Option<V
             let _ = write!(config, "cert = \"{cert}\"\nkey = \"{key}\"\n");
         }
         config += match one.how {
-            How::Get => "",
-            How::Post => "data = \"\"\n",
-            How::Json => "data = \"{\"\n",
-            How::Grpc => {
+            RequestKind::Get => "",
+            RequestKind::Post => "data = \"\"\n",
+            RequestKind::Json => "data = \"{\"\n",
+            RequestKind::Grpc => {
                 "http2\nheader = \"content-type: application/grpc\"\nheader = \"te: trailers\"\nrequest = POST\n"
             }
         };
@@ -103,16 +103,16 @@ fn ask(of: &Processes, address: &str, caller: &str, asked: &[Asked]) -> Option<V
     let text = String::from_utf8_lossy(&done.stdout).into_owned();
     // Each response body is followed by its status line.
     let mut answers = Vec::new();
-    let mut said = String::new();
+    let mut printed = String::new();
     for line in text.lines() {
         match line.strip_prefix("@@") {
-            None => said += line,
+            None => printed += line,
             Some(end) if end.starts_with("000") => {
                 assert!(answers.is_empty(), "{caller}, {}: {end}", asked[answers.len()].path);
                 return None;
             }
             Some(end) => {
-                let all = format!("{said} {end}");
+                let all = format!("{printed} {end}");
                 let refused = [
                     "user name is empty",
                     "user%20name%20is%20empty",
@@ -125,7 +125,7 @@ fn ask(of: &Processes, address: &str, caller: &str, asked: &[Asked]) -> Option<V
                     !matches!(code, "401" | "403" | "404")
                         && !refused.iter().any(|why| all.contains(why)),
                 );
-                said.clear();
+                printed.clear();
             }
         }
     }
@@ -134,26 +134,27 @@ fn ask(of: &Processes, address: &str, caller: &str, asked: &[Asked]) -> Option<V
 }
 
 #[derive(Clone, Copy)]
-enum How {
+enum RequestKind {
     Get,
     Post,
     Json,
     Grpc,
 }
 
-struct Asked {
-    how: How,
+struct Probe {
+    how: RequestKind,
     path: String,
 }
 
 /// Returns every HTTP endpoint, every JSON gateway path, and every method in the `.proto` files.
-fn everything() -> Vec<Asked> {
+fn everything() -> Vec<Probe> {
     let pages = PAGES.iter().map(|(method, path, _)| {
-        let how = if *method == "GET" { How::Get } else { How::Post };
-        Asked { how, path: (*path).to_owned() }
+        let how = if *method == "GET" { RequestKind::Get } else { RequestKind::Post };
+        Probe { how, path: (*path).to_owned() }
     });
-    let json = synod_api_etcd::json_paths().map(|path| Asked { how: How::Json, path: path.into() });
-    let mut all: Vec<Asked> = pages.chain(json).collect();
+    let json = synod_api_etcd::json_paths()
+        .map(|path| Probe { how: RequestKind::Json, path: path.into() });
+    let mut all: Vec<Probe> = pages.chain(json).collect();
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../api-proto/proto");
     for file in std::fs::read_dir(dir).expect("the folder").flatten() {
         let text = std::fs::read_to_string(file.path()).expect("a file");
@@ -164,8 +165,8 @@ fn everything() -> Vec<Asked> {
                 (Some("package"), Some(name)) => package = name,
                 (Some("service"), Some(name)) => service = name,
                 (Some("rpc"), Some(name)) => {
-                    all.push(Asked {
-                        how: How::Grpc,
+                    all.push(Probe {
+                        how: RequestKind::Grpc,
                         path: format!("/{package}.{service}/{name}"),
                     });
                 }
@@ -173,13 +174,13 @@ fn everything() -> Vec<Asked> {
             }
         }
     }
-    assert!(all.iter().filter(|one| matches!(one.how, How::Grpc)).count() > 80);
+    assert!(all.iter().filter(|one| matches!(one.how, RequestKind::Grpc)).count() > 80);
     all
 }
 
 /// Formats the allowed paths, grouped by set of callers.
-fn table(of: &Processes, address: &str, asked: &[Asked]) -> String {
-    let answers = CALLERS.map(|caller| (caller, ask(of, address, caller, asked)));
+fn table(of: &Processes, address: &str, asked: &[Probe]) -> String {
+    let answers = CALLERS.map(|caller| (caller, send_probes(of, address, caller, asked)));
     let of_caller = |name: &str| answers.iter().find(|(caller, _)| *caller == name)?.1.as_ref();
     // Where a certificate is optional, a deleted user's certificate is treated as anonymous.
     if let Some(anonymous) = of_caller("nobody") {
@@ -197,8 +198,11 @@ fn table(of: &Processes, address: &str, asked: &[Asked]) -> String {
         let callers =
             answers.iter().filter(|(_, let_in)| let_in.as_ref().is_some_and(|all| all[n]));
         let path = one.path.split('?').next().unwrap_or_default();
-        let path =
-            if matches!(one.how, How::Post) { format!("POST {path}") } else { path.to_owned() };
+        let path = if matches!(one.how, RequestKind::Post) {
+            format!("POST {path}")
+        } else {
+            path.to_owned()
+        };
         by_callers.entry(callers.map(|(caller, _)| *caller).collect()).or_default().push(path);
     }
     let mut text = String::new();
@@ -219,12 +223,12 @@ fn table(of: &Processes, address: &str, asked: &[Asked]) -> String {
         let _ = write!(text, "  {who}:");
         let mut before = "";
         for path in &paths {
-            let (folder, name) = path.rsplit_once('/').expect("a path");
-            let _ = match folder == before && !folder.is_empty() {
+            let (temp_dir, name) = path.rsplit_once('/').expect("a path");
+            let _ = match temp_dir == before && !temp_dir.is_empty() {
                 true => write!(text, " {name}"),
-                false => write!(text, "\n    {folder}/{name}"),
+                false => write!(text, "\n    {temp_dir}/{name}"),
             };
-            before = folder;
+            before = temp_dir;
         }
         text += "\n";
     }
@@ -234,7 +238,7 @@ fn table(of: &Processes, address: &str, asked: &[Asked]) -> String {
 fn listens(address: &str) {
     let begun = Instant::now();
     while std::net::TcpStream::connect(address).is_err() {
-        assert!(begun.elapsed() < scaled(PATIENCE), "nobody listens at {address}");
+        assert!(begun.elapsed() < scaled(WAIT_TIMEOUT), "nobody listens at {address}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -260,12 +264,12 @@ fn flags(way: &str, url: impl Fn(usize) -> String) -> String {
         "--data-dir data --listen-client-urls {client} --listen-peer-urls {peer} \
          --listen-metrics-urls {metrics} --initial-cluster default={peer}"
     );
-    let more = format!("--listen-http-urls {} --listen-s3-urls {}", url(3), url(4));
+    let extra = format!("--listen-http-urls {} --listen-s3-urls {}", url(3), url(4));
     let own = "--cert-file root.pem --key-file root.key --trusted-ca-file ca.pem \
                --peer-cert-file root.pem --peer-key-file root.key --peer-trusted-ca-file ca.pem";
     match way {
-        "cluster file" => format!("server {always} {more} --cluster-file cluster.pem"),
-        "own certificates" => format!("server {always} {more} {own}"),
+        "cluster file" => format!("server {always} {extra} --cluster-file cluster.pem"),
+        "own certificates" => format!("server {always} {extra} {own}"),
         _ => format!(
             "etcd {always} {own} --client-cert-auth --peer-client-cert-auth \
              --advertise-client-urls {client} --initial-advertise-peer-urls {peer}"
@@ -280,7 +284,7 @@ fn make_users(all: &Processes, way: &str, url: &str) {
     let run = |args: &[&str]| output(&etcdctl(), &[&how[..], args].concat());
     let begun = Instant::now();
     while !run(&["put", "a", "b"]).0 {
-        assert!(begun.elapsed() < scaled(PATIENCE), "{:?}", run(&["get", "a"]));
+        assert!(begun.elapsed() < scaled(WAIT_TIMEOUT), "{:?}", run(&["get", "a"]));
         std::thread::sleep(Duration::from_millis(50));
     }
     // With a cluster file, root already exists.
@@ -313,8 +317,8 @@ fn make_users(all: &Processes, way: &str, url: &str) {
 }
 
 /// Returns the access table for every listener of a node secured in the given way.
-fn asked_at_all(way: &str, asked: &[Asked]) -> String {
-    let mut all = Processes(Vec::new(), tempfile::tempdir().expect("a folder"));
+fn access_table_for(way: &str, asked: &[Probe]) -> String {
+    let mut all = Processes(Vec::new(), tempfile::tempdir().expect("a directory"));
     let ports = free_ports(9);
     let url = |n: usize| format!("https://127.0.0.1:{}", ports[n]);
     let address = |n: usize| format!("127.0.0.1:{}", ports[n]);
@@ -334,32 +338,35 @@ fn asked_at_all(way: &str, asked: &[Asked]) -> String {
         let worker = format!("worker --name w --listen {at} {own}");
         all.start("worker", &worker.split(' ').collect::<Vec<_>>());
     }
-    let get = |paths: &[&str]| -> Vec<Asked> {
-        paths.iter().map(|path| Asked { how: How::Get, path: (*path).into() }).collect()
+    let get = |paths: &[&str]| -> Vec<Probe> {
+        paths.iter().map(|path| Probe { how: RequestKind::Get, path: (*path).into() }).collect()
     };
     let mut text = String::new();
-    let mut tell = |kind: &str, told: String| {
-        let _ = write!(text, "\n{way}, {kind}\n{told}");
+    let mut append = |kind: &str, reported: String| {
+        let _ = write!(text, "\n{way}, {kind}\n{reported}");
     };
     let of_clients = table(&all, &url(0), asked);
-    tell("listen-client-urls", of_clients.clone());
+    append("listen-client-urls", of_clients.clone());
     if way != "etcd" {
         let of_people = table(&all, &url(3), asked);
         let same = of_people == of_clients;
-        tell("listen-http-urls", if same { "  as listen-client-urls\n".into() } else { of_people });
+        append(
+            "listen-http-urls",
+            if same { "  as listen-client-urls\n".into() } else { of_people },
+        );
         let objects = get(&["/", "/bucket/key"]);
-        tell("listen-s3-urls, without a signature", table(&all, &url(4), &objects));
+        append("listen-s3-urls, without a signature", table(&all, &url(4), &objects));
     }
-    tell("listen-metrics-urls", table(&all, &url(2), asked));
-    tell("listen-peer-urls", table(&all, &url(1), &asked[..1]));
+    append("listen-metrics-urls", table(&all, &url(2), asked));
+    append("listen-peer-urls", table(&all, &url(1), &asked[..1]));
     listens(&pages);
-    tell("synod proxy --listen", table(&all, &format!("https://{at}"), &get(&["/", "/web/x"])));
+    append("synod proxy --listen", table(&all, &format!("https://{at}"), &get(&["/", "/web/x"])));
     let shown = get(&["/", "/metrics", "/v1/catalog/services"]);
-    tell("synod proxy --pages", table(&all, &format!("http://{pages}"), &shown));
+    append("synod proxy --pages", table(&all, &format!("http://{pages}"), &shown));
     if let Some(worker) = worker {
         listens(&worker);
         let shown = get(&["/", "/synod/job/output?task=a.0.1", "/metrics"]);
-        tell(
+        append(
             "synod worker --listen, without its key",
             table(&all, &format!("https://{worker}"), &shown),
         );
@@ -372,7 +379,7 @@ fn access_on_every_listener_matches_golden_file() {
     let asked = everything();
     let ways = ["cluster file", "own certificates", "etcd"];
     let text: String = std::thread::scope(|scope| {
-        let all = ways.map(|way| scope.spawn(|| asked_at_all(way, &asked)));
+        let all = ways.map(|way| scope.spawn(|| access_table_for(way, &asked)));
         all.into_iter().map(|one| one.join().expect("asked")).collect()
     });
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/quick/data/who.txt");

@@ -11,7 +11,7 @@ fn program() -> &'static Path {
 }
 
 /// Runs a command that must succeed, and returns its stdout.
-fn says(at: &str, line: &str) -> String {
+fn stdout_of(at: &str, line: &str) -> String {
     let done = run(at, &line.split(' ').collect::<Vec<_>>());
     assert!(done.status.success(), "{line}: {}", text(&done.stderr));
     text(&done.stdout)
@@ -29,23 +29,23 @@ fn aliases_and_hints_cover_other_tools_commands() {
     let cluster = Cluster::start(1);
     let at = &cluster.endpoints();
     for line in ["set app/a 1", "put app/b 2", "put app/c 3", "put other 4", "delete app/c"] {
-        says(at, line);
+        stdout_of(at, line);
     }
-    assert_eq!(says(at, "ls app/"), "app/a\napp/b\n");
-    assert_eq!(says(at, "rm other"), "1 deleted\n");
-    says(at, "put synod/own 5");
-    says(at, "put zoo 6");
-    assert_eq!(says(at, "list"), "app/a\napp/b\nzoo\n");
-    assert_eq!(says(at, "list --limit 2"), "app/a\napp/b\n");
-    assert_eq!(says(at, "list synod/own"), "synod/own\n");
+    assert_eq!(stdout_of(at, "ls app/"), "app/a\napp/b\n");
+    assert_eq!(stdout_of(at, "rm other"), "1 deleted\n");
+    stdout_of(at, "put synod/own 5");
+    stdout_of(at, "put zoo 6");
+    assert_eq!(stdout_of(at, "list"), "app/a\napp/b\nzoo\n");
+    assert_eq!(stdout_of(at, "list --limit 2"), "app/a\napp/b\n");
+    assert_eq!(stdout_of(at, "list synod/own"), "synod/own\n");
 
     let before =
         |words: &[&str]| output(program(), &[&["--endpoints", at.as_str()], words].concat());
     assert_eq!(before(&["--timeout=20", "get", "app/a"]).1, "1\n");
-    assert_eq!(before(&["-ojson", "auth", "status"]).1, says(at, "auth status -o json"));
-    assert_eq!(says(at, "get app/ --prefix --print-value-only"), "1\n2\n");
-    assert_eq!(says(at, "get app/ --prefix --count-only"), "2\n");
-    assert!(says(at, "watch app/a --rev 1 --events 1").ends_with("put app/a\t1\n"));
+    assert_eq!(before(&["-ojson", "auth", "status"]).1, stdout_of(at, "auth status -o json"));
+    assert_eq!(stdout_of(at, "get app/ --prefix --print-value-only"), "1\n2\n");
+    assert_eq!(stdout_of(at, "get app/ --prefix --count-only"), "2\n");
+    assert!(stdout_of(at, "watch app/a --rev 1 --events 1").ends_with("put app/a\t1\n"));
     assert_eq!(
         before(&["job", "run", "--name", "nap", "--detach", "--anyway", "--", "sleep", "5"]).1,
         "nap\n"
@@ -62,15 +62,15 @@ fn aliases_and_hints_cover_other_tools_commands() {
     }
 
     assert!(refuses(at, "file put /shop/config x").contains("add --parents"));
-    says(at, "file put /shop/config x --parents");
-    assert_eq!(says(at, "file cat shop/config"), "x\n");
-    assert_eq!(says(at, "file ls /"), "shop\n");
-    assert_eq!(says(at, "file ls /shop/"), "config\n");
-    says(at, "file rm /shop/config");
-    assert_eq!(says(at, "member ls"), says(at, "member list"));
+    stdout_of(at, "file put /shop/config x --parents");
+    assert_eq!(stdout_of(at, "file cat shop/config"), "x\n");
+    assert_eq!(stdout_of(at, "file ls /"), "shop\n");
+    assert_eq!(stdout_of(at, "file ls /shop/"), "config\n");
+    stdout_of(at, "file rm /shop/config");
+    assert_eq!(stdout_of(at, "member ls"), stdout_of(at, "member list"));
 
-    assert_eq!(says(at, "lock nightly --try echo --shared -- x"), "--shared -- x\n");
-    assert_eq!(says(at, "lock nightly -- echo held"), "held\n");
+    assert_eq!(stdout_of(at, "lock nightly --try echo --shared -- x"), "--shared -- x\n");
+    assert_eq!(stdout_of(at, "lock nightly -- echo held"), "held\n");
     assert!(refuses(at, "lock nightly --wait 60 -- true").contains("--wait=60"));
 
     let version = |word| output(program(), &[word]);
@@ -95,27 +95,27 @@ fn cli_manages_users_and_roles() {
     with_password("user add ann", "first");
     with_password("user passwd ann", "second");
     assert!(refuses(at, "user grant-role ann app").contains("synod role add"));
-    says(at, "role add app");
-    says(at, "role grant-permission app readwrite app/ --prefix");
-    says(at, "role grant-permission app read b d");
-    says(at, "user grant-role ann app");
-    assert_eq!(says(at, "user list"), "ann\nroot\n");
-    assert_eq!(says(at, "user get ann -o json"), "{\"role\":\"app\"}\n");
-    assert_eq!(says(at, "role get app"), "readwrite  app/...\nread       b up to d\n");
-    assert!(says(at, "auth enable").starts_with("users are on"));
+    stdout_of(at, "role add app");
+    stdout_of(at, "role grant-permission app readwrite app/ --prefix");
+    stdout_of(at, "role grant-permission app read b d");
+    stdout_of(at, "user grant-role ann app");
+    assert_eq!(stdout_of(at, "user list"), "ann\nroot\n");
+    assert_eq!(stdout_of(at, "user get ann -o json"), "{\"role\":\"app\"}\n");
+    assert_eq!(stdout_of(at, "role get app"), "readwrite  app/...\nread       b up to d\n");
+    assert!(stdout_of(at, "auth enable").starts_with("users are on"));
 
-    says(at, "put app/x 1 --user ann:second");
+    stdout_of(at, "put app/x 1 --user ann:second");
     assert!(refuses(at, "put c 1 --user ann:second").contains("permission denied"));
-    let file = cluster.folder().join("backup.db");
+    let file = cluster.dir().join("backup.db");
     let file = file.to_str().expect("a path");
     let save = ["snapshot", "save", file, "--endpoints", at, "--user", "ann:second"];
     let (saved, _, why) = output(program(), &save);
     assert!(!saved && why.contains("role root"), "{why}");
-    says(at, "role revoke-permission app app/ --prefix --user root:hush");
+    stdout_of(at, "role revoke-permission app app/ --prefix --user root:hush");
     assert!(refuses(at, "put app/x 2 --user ann:second").contains("permission denied"));
     for line in ["user revoke-role ann app", "role delete app", "user delete ann", "auth disable"] {
-        says(at, &format!("{line} --user root:hush"));
+        stdout_of(at, &format!("{line} --user root:hush"));
     }
-    assert_eq!(says(at, "user list") + &says(at, "role list"), "root\nroot\n");
-    assert_eq!(says(at, "auth status -o json"), "{\"enabled\":false}\n");
+    assert_eq!(stdout_of(at, "user list") + &stdout_of(at, "role list"), "root\nroot\n");
+    assert_eq!(stdout_of(at, "auth status -o json"), "{\"enabled\":false}\n");
 }

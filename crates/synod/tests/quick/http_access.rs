@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use synod_testkit::{Process, scaled, wait_until};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Users with a single permission. Each user's password is their name.
 const ENOUGH: [(&str, &str, &[&str]); 6] = [
@@ -119,8 +119,8 @@ fn ask(address: &str, user: &str) -> Vec<u16> {
     }
     args.pop();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let told = output(Path::new("curl"), &args).1;
-    told.lines().map(|code| code.parse().expect("a status")).collect()
+    let reported = output(Path::new("curl"), &args).1;
+    reported.lines().map(|code| code.parse().expect("a status")).collect()
 }
 
 /// The sources of the APIs that dispatch on the path below their route.
@@ -135,7 +135,7 @@ fn paths_with_rows() -> impl Iterator<Item = &'static str> {
 
 /// Returns the prefixes in the router's table of a node with all APIs.
 fn routes() -> Vec<String> {
-    let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(2));
+    let (dir, ports) = (tempfile::tempdir().expect("a directory"), free_ports(2));
     let [client, peer] = [0, 1].map(|n| format!("http://127.0.0.1:{}", ports[n]));
     let listen = ["--listen-client-urls", &client, "--listen-peer-urls", &peer];
     let node = ["server", "--data-dir", "data", "--listen-http-urls", "", "--jobs"];
@@ -158,9 +158,9 @@ fn every_route_has_a_row() {
     let routes = routes();
     assert!(routes.iter().any(|prefix| prefix == "/synod/jobs"), "{routes:?}");
     let route_of = |path: &str| {
-        let folder = format!("{path}/");
+        let temp_dir = format!("{path}/");
         let is_above =
-            |prefix: &&String| folder.starts_with(&format!("{}/", prefix.trim_end_matches('/')));
+            |prefix: &&String| temp_dir.starts_with(&format!("{}/", prefix.trim_end_matches('/')));
         routes.iter().filter(is_above).max_by_key(|prefix| prefix.len())
     };
     for prefix in &routes {
@@ -182,7 +182,7 @@ fn every_route_has_a_row() {
 
 #[test]
 fn every_http_endpoint_checks_permissions() {
-    let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(3));
+    let (dir, ports) = (tempfile::tempdir().expect("a directory"), free_ports(3));
     let [address, peer, worker] = [0, 1, 2].map(|n| format!("127.0.0.1:{}", ports[n]));
     let (client_url, peer_url) = (format!("http://{address}"), format!("http://{peer}"));
     let listen = ["--listen-client-urls", &client_url, "--listen-peer-urls", &peer_url];
@@ -191,7 +191,7 @@ fn every_http_endpoint_checks_permissions() {
     let ctl = |args: &[&str]| output(&etcdctl(), &[&["--endpoints", &client_url], args].concat());
     let begun = Instant::now();
     while !ctl(&["put", "a", "1"]).0 {
-        assert!(begun.elapsed() < scaled(PATIENCE), "{:?}", ctl(&["get", "a"]));
+        assert!(begun.elapsed() < scaled(WAIT_TIMEOUT), "{:?}", ctl(&["get", "a"]));
         std::thread::sleep(Duration::from_millis(50));
     }
     for (user, right, keys) in ENOUGH {
@@ -205,9 +205,9 @@ fn every_http_endpoint_checks_permissions() {
     assert!(ctl(&["auth", "enable"]).0);
 
     for user in ["", "root"].into_iter().chain(ENOUGH.map(|(user, ..)| user)) {
-        let told = ask(&address, user);
-        assert_eq!(told.len(), PAGES.len());
-        for ((method, page, enough), code) in PAGES.iter().zip(told) {
+        let reported = ask(&address, user);
+        assert_eq!(reported.len(), PAGES.len());
+        for ((method, page, enough), code) in PAGES.iter().zip(reported) {
             let may =
                 ["", user].contains(enough) || user == "root" || *enough == "*" && !user.is_empty();
             let refused = if user.is_empty() { 401 } else { 403 };

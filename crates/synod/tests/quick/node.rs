@@ -46,7 +46,7 @@ pub struct Site {
 
 impl Site {
     pub fn create() -> Site {
-        Site { dir: Rc::new(tempfile::tempdir().expect("a folder")), ports: free_ports(5) }
+        Site { dir: Rc::new(tempfile::tempdir().expect("a directory")), ports: free_ports(5) }
     }
 
     pub fn dir(&self) -> &Path {

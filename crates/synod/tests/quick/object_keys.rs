@@ -49,8 +49,8 @@ impl PasswordNode {
     }
 
     /// Runs `object key`, and returns `ACCESS::SECRET`.
-    fn pair(&self, user: &str, more: &str) -> String {
-        key_pair(&self.synod(user, &format!("object key --output json{more}")).expect("a pair"))
+    fn pair(&self, user: &str, extra: &str) -> String {
+        key_pair(&self.synod(user, &format!("object key --output json{extra}")).expect("a pair"))
     }
 
     /// Calls the JSON gateway, and returns what has arrived after at most `seconds`.
@@ -85,9 +85,9 @@ fn no_read_path_discloses_the_secrets() {
     // Even a user who may overwrite the pair does not see the old one.
     assert!(node.etcdctl("root", &format!("role grant-permission reader readwrite {ACCESS}")).0);
     let all = json!({"key": base64("synod/s3/"), "range_end": base64("synod/s30")});
-    let with = |more: Value| {
+    let with = |extra: Value| {
         let mut request = all.as_object().expect("fields").clone();
-        request.extend(more.as_object().expect("fields").clone());
+        request.extend(extra.as_object().expect("fields").clone());
         Value::Object(request)
     };
     let history = with(json!({"start_revision": 1, "prev_kv": true}));

@@ -9,7 +9,7 @@ use synod_testkit::scaled;
 
 /// The time of the last write, in Unix seconds.
 const WRITTEN: i64 = 1_797_803_853;
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Node(Child);
 
@@ -23,7 +23,7 @@ impl Drop for Node {
 #[test]
 fn data_from_first_release_opens_intact() {
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/quick/data/e67fc11.tar.gz");
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let to = dir.path().display().to_string();
     let unpack = ["-xzf", &data.display().to_string(), "-C", &to];
     assert!(output(Path::new("tar"), &unpack).0);
@@ -48,7 +48,7 @@ fn data_from_first_release_opens_intact() {
         let begun = Instant::now();
         while run(&["get", "k/1"]) != "value 4\n" {
             let log = || std::fs::read_to_string(dir.path().join("log")).unwrap_or_default();
-            assert!(begun.elapsed() < scaled(PATIENCE), "{protocol}: {}", log());
+            assert!(begun.elapsed() < scaled(WAIT_TIMEOUT), "{protocol}: {}", log());
             std::thread::sleep(Duration::from_millis(50));
         }
         assert_eq!(run(&["get", "k/", "--prefix"]).lines().count(), 29, "{protocol}");
@@ -64,8 +64,11 @@ fn data_from_first_release_opens_intact() {
         };
         if protocol == "raft" {
             for (before, count) in [(0, "9"), (60, "8"), (120, "8")] {
-                let told = samples(before);
-                assert!(told.contains(&format!("\"{count}\"]")), "{before} s before: {told}");
+                let reported = samples(before);
+                assert!(
+                    reported.contains(&format!("\"{count}\"]")),
+                    "{before} s before: {reported}"
+                );
             }
         }
     }

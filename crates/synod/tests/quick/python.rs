@@ -5,8 +5,8 @@ use std::process::Command;
 
 #[test]
 fn python_package_quick_tests_pass() {
-    let folder = Path::new(env!("CARGO_BIN_EXE_synod")).parent().expect("a folder");
-    let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap_or_default());
+    let dir = Path::new(env!("CARGO_BIN_EXE_synod")).parent().expect("a directory");
+    let path = format!("{}:{}", dir.display(), std::env::var("PATH").unwrap_or_default());
     let done = Command::new("python3")
         .args(["-B", "-m", "unittest", "discover", "-s", "tests/quick", "-t", "."])
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../python"))

@@ -40,7 +40,7 @@ const SECRET: &str = "hush";
 impl Secure {
     /// Starts three members with these TLS flags.
     fn start(tls: &[&str], known: &[&str]) -> Secure {
-        let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(6));
+        let (dir, ports) = (tempfile::tempdir().expect("a directory"), free_ports(6));
         let url = |port: u16| format!("https://127.0.0.1:{port}");
         let members: Vec<_> = (0..3).map(|n| format!("n{n}={}", url(ports[n]))).collect();
         let start = |n: usize| {
@@ -168,9 +168,9 @@ fn etcdctl_manages_users_over_tls() {
     let page = cluster.endpoints.split(',').next().expect("one").to_owned() + "/metrics";
     let metrics = output(Path::new("curl"), &["-s", "--cacert", &ca, &page]).1;
     assert!(metrics.contains("synod_passwords_refused_total"), "{metrics}");
-    for told in (0..3).map(|n| cluster.log(n)).chain([metrics]) {
+    for reported in (0..3).map(|n| cluster.log(n)).chain([metrics]) {
         for secret in [SECRET, "cm9vdDp0b3AtaHVz", "YW5uOmh1c2gtaHVz", &token] {
-            let line = told.lines().find(|line| line.contains(secret));
+            let line = reported.lines().find(|line| line.contains(secret));
             assert_eq!(line, None, "{secret} is told");
         }
     }
@@ -191,11 +191,11 @@ fn auto_tls_generates_self_signed_certificates() {
     let page = format!("{first}/api/v1/query?query=sum(up%7Bjob%3D%22synod-etcd%22%7D)");
     let begun = Instant::now();
     loop {
-        let told = output(Path::new("curl"), &["-s", "--cacert", &own, &page]).1;
-        if told.contains("\"3\"]") {
+        let reported = output(Path::new("curl"), &["-s", "--cacert", &own, &page]).1;
+        if reported.contains("\"3\"]") {
             break;
         }
-        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{told}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{reported}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }

@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 use synod_client::{Access, Client};
 use synod_testkit::scaled;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Three nodes that a test can restart with different flags.
-struct Three {
+struct ThreeNodes {
     ports: Vec<u16>,
     dir: tempfile::TempDir,
     children: [Option<Child>; 3],
 }
 
-impl Drop for Three {
+impl Drop for ThreeNodes {
     fn drop(&mut self) {
         for child in self.children.iter_mut().flatten() {
             let _ = child.kill();
@@ -42,10 +42,10 @@ fn pem(name: &str) -> String {
     dir.join(name).display().to_string()
 }
 
-impl Three {
-    fn new() -> Three {
-        let dir = tempfile::tempdir().expect("a folder");
-        Three { ports: free_ports(6), dir, children: [None, None, None] }
+impl ThreeNodes {
+    fn new() -> ThreeNodes {
+        let dir = tempfile::tempdir().expect("a directory");
+        ThreeNodes { ports: free_ports(6), dir, children: [None, None, None] }
     }
 
     fn client(&self, n: usize) -> String {
@@ -65,7 +65,7 @@ impl Three {
     }
 
     /// Starts a node, after stopping it gracefully if it is running.
-    fn start(&mut self, n: usize, scheme: &str, more: &[&str]) {
+    fn start(&mut self, n: usize, scheme: &str, extra: &[&str]) {
         if let Some(mut child) = self.children[n].take() {
             let pid = child.id().to_string();
             assert!(output(Path::new("kill"), &["-TERM", &pid]).0);
@@ -80,7 +80,7 @@ impl Three {
             .args(["--initial-cluster", &first.join(","), "--listen-http-urls", ""])
             .args(["--listen-client-urls", &format!("{scheme}{}", self.client(n))])
             .args(["--listen-peer-urls", &format!("{scheme}{}", self.peer(n))])
-            .args(more)
+            .args(extra)
             .stdin(Stdio::null())
             .stderr(log)
             .spawn();
@@ -95,7 +95,7 @@ impl Three {
     fn until(&self, what: &str, is: impl Fn() -> bool) {
         let begun = Instant::now();
         while !is() {
-            assert!(begun.elapsed() < scaled(PATIENCE), "waited in vain for {what}");
+            assert!(begun.elapsed() < scaled(WAIT_TIMEOUT), "waited in vain for {what}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -109,7 +109,7 @@ fn write_on(client: Client, prefix: &'static str, stop: Arc<AtomicBool>) -> Writ
             let begun = Instant::now();
             // Retry, so that the client fails over to another node.
             while client.put(&format!("{prefix}{count:06}"), "x", 0).await.is_err() {
-                assert!(begun.elapsed() < scaled(PATIENCE), "nobody answers");
+                assert!(begun.elapsed() < scaled(WAIT_TIMEOUT), "nobody answers");
             }
             longest = longest.max(begun.elapsed());
             count += 1;
@@ -123,7 +123,7 @@ type Writer = tokio::task::JoinHandle<(usize, Duration)>;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plaintext_cluster_migrates_to_tls_node_by_node() {
-    let mut three = Three::new();
+    let mut three = ThreeNodes::new();
     for n in 0..3 {
         three.start(n, "http://", &[]);
     }
@@ -137,13 +137,13 @@ async fn plaintext_cluster_migrates_to_tls_node_by_node() {
     let secure = ["--cert-file", &cert, "--key-file", &key, "--peer-cert-file", &cert];
     let secure = [&secure[..], &["--peer-key-file", &key, "--peer-trusted-ca-file", &ca]].concat();
     let both = [&secure[..], &["--allow-plain"]].concat();
-    let healthy = |three: &Three, n: usize| {
+    let healthy = |three: &ThreeNodes, n: usize| {
         let at = format!("https://{}", three.client(n));
         let asked =
             output(&etcdctl(), &["--endpoints", &at, "--cacert", &ca, "endpoint", "health"]);
         asked.0
     };
-    let restart = |three: &mut Three, how: &[&str]| {
+    let restart = |three: &mut ThreeNodes, how: &[&str]| {
         for n in 0..3 {
             three.start(n, "https://", how);
             three.until("a node that serves", || healthy(three, n));
@@ -211,14 +211,14 @@ fn a_worker_prints_by_tls(dir: &Path, endpoints: &str, how: &[&str]) {
     let wanted = [(done, "hello\n"), (served, "web: 1 instance is well, at w1\n")];
     for (done, wanted) in wanted {
         let done = done.expect("it runs");
-        let said = String::from_utf8_lossy(&done.stdout);
-        assert_eq!(said, wanted, "{}", String::from_utf8_lossy(&done.stderr));
+        let printed = String::from_utf8_lossy(&done.stdout);
+        assert_eq!(printed, wanted, "{}", String::from_utf8_lossy(&done.stderr));
     }
 }
 
 #[test]
 fn cluster_file_secures_new_cluster() {
-    let mut three = Three::new();
+    let mut three = ThreeNodes::new();
     let file = three.path("cluster.pem").display().to_string();
     let run = |dir: &Path, args: &[&str]| {
         let done = Command::new(synod()).current_dir(dir).args(args).output().expect("it runs");
@@ -275,8 +275,8 @@ fn cluster_file_secures_new_cluster() {
     let log = std::fs::read_to_string(three.path("n0.log")).expect("a log")
         + &std::fs::read_to_string(three.path("n1.log")).expect("a log")
         + &std::fs::read_to_string(three.path("n2.log")).expect("a log");
-    for told in ["method=\"UserGrantRole\" key=\"ann app\"", "event=\"refused\" user=\"ann\""] {
-        assert!(log.contains(told), "{told}");
+    for reported in ["method=\"UserGrantRole\" key=\"ann app\"", "event=\"refused\" user=\"ann\""] {
+        assert!(log.contains(reported), "{reported}");
     }
     // A user certificate is not accepted as a peer certificate.
     let curl = |user: &str, url: &str| {
@@ -309,7 +309,7 @@ fn cluster_file_secures_new_cluster() {
 
 #[test]
 fn objects_replicate_over_tls() {
-    let mut three = Three::new();
+    let mut three = ThreeNodes::new();
     let (dir, ports) = (three.dir.path().to_owned(), free_ports(3));
     let run = |args: &[&str]| {
         let mut command = Command::new(synod());
@@ -336,8 +336,8 @@ fn objects_replicate_over_tls() {
         let at = format!("https://127.0.0.1:{}/{path}", ports[n]);
         let signed = ["--aws-sigv4", "aws:amz:us-east-1:s3", "-u", &pair];
         // This curl version does not add the payload hash header itself.
-        let told = ["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"];
-        let how = [&["-sfm", "20", "--cacert", &ca], &signed[..], &told].concat();
+        let reported = ["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"];
+        let how = [&["-sfm", "20", "--cacert", &ca], &signed[..], &reported].concat();
         output(Path::new("curl"), &[&how[..], args, &[&at]].concat())
     };
     let put = ["-X", "PUT", "--data-binary", "hello"];

@@ -23,34 +23,34 @@ struct Up {
 
 impl Up {
     /// Starts `synod up`, and waits until it prints the given text.
-    fn start(dir: &Path, more: &[&str], until: &str) -> Up {
+    fn start(dir: &Path, extra: &[&str], until: &str) -> Up {
         require_root("create a network namespace");
         let log = dir.join("up.log");
         let process = Command::new("unshare")
             .args(["--net", "python3", "-c", IN_NAMESPACE, env!("CARGO_BIN_EXE_synod"), "up"])
             .args(["--data-dir", dir.to_str().expect("a path")])
-            .args(more)
+            .args(extra)
             .stdin(Stdio::null())
             .stdout(File::create(&log).expect("a log"))
             .stderr(File::options().append(true).open(&log).expect("a log"))
             .spawn()
             .expect("unshare and python3, as root");
         let up = Up { process, log, dir: dir.to_owned() };
-        up.says(until);
+        up.wait_for_output(until);
         up
     }
 
-    fn said(&self) -> String {
+    fn printed(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    fn says(&self, what: &str) {
+    fn wait_for_output(&self, what: &str) {
         let begun = Instant::now();
-        while !self.said().contains(what) {
+        while !self.printed().contains(what) {
             assert!(
                 begun.elapsed() < scaled(Duration::from_secs(60)),
                 "no {what:?}: {}",
-                self.said()
+                self.printed()
             );
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -89,15 +89,17 @@ impl Up {
 
 #[test]
 fn up_tolerates_damaged_node_and_stops_nodes_on_exit() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let dir = &folder.path().join("my data");
-    std::fs::create_dir(dir).expect("a folder");
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = &temp_dir.path().join("my data");
+    std::fs::create_dir(dir).expect("a directory");
     let up = Up::start(dir, &[], "3 nodes are up");
-    up.says("services      http://127.0.0.1:8080/NAME/");
-    up.says("objects (S3)  http://127.0.0.1:9000  http://127.0.0.1:29000  http://127.0.0.1:39000");
-    up.says("ZooKeeper     127.0.0.1:2181  127.0.0.1:22181  127.0.0.1:32181");
-    up.says("Consul        127.0.0.1:8500  127.0.0.1:28500  127.0.0.1:38500");
-    up.says(up.run(&["object", "key"]).trim());
+    up.wait_for_output("services      http://127.0.0.1:8080/NAME/");
+    up.wait_for_output(
+        "objects (S3)  http://127.0.0.1:9000  http://127.0.0.1:29000  http://127.0.0.1:39000",
+    );
+    up.wait_for_output("ZooKeeper     127.0.0.1:2181  127.0.0.1:22181  127.0.0.1:32181");
+    up.wait_for_output("Consul        127.0.0.1:8500  127.0.0.1:28500  127.0.0.1:38500");
+    up.wait_for_output(up.run(&["object", "key"]).trim());
     assert_eq!(up.run(&["status", "--ready"]), "127.0.0.1:2379 is ready\n");
     let value = "v".repeat(400);
     for n in 0..20 {
@@ -109,8 +111,8 @@ fn up_tolerates_damaged_node_and_stops_nodes_on_exit() {
     let up = Up::start(dir, &[], "2 of 3 nodes are up");
     let path = dir.join("n2").display().to_string();
     let hint = format!("{} server --name n2 --data-dir '{path}' ", env!("CARGO_BIN_EXE_synod"));
-    up.says(&format!("start it again:  {hint}"));
-    assert!(up.said().contains("is damaged at byte"), "{}", up.said());
+    up.wait_for_output(&format!("start it again:  {hint}"));
+    assert!(up.printed().contains("is damaged at byte"), "{}", up.printed());
     up.run(&["put", "k0", "new"]);
     assert_eq!(up.run(&["get", "k0"]).trim(), "new");
     up.end("HUP");
@@ -127,15 +129,15 @@ fn up_tolerates_damaged_node_and_stops_nodes_on_exit() {
 /// other's ports.
 #[test]
 fn up_remembers_its_port_offset() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let dir = folder.path();
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir.path();
     let endpoints = "SYNOD_ENDPOINTS=127.0.0.1:3379,127.0.0.1:23379,127.0.0.1:33379";
     let up = Up::start(dir, &["--port-offset", "1000"], "3 nodes are up");
-    up.says(endpoints);
+    up.wait_for_output(endpoints);
     up.run(&["put", "a", "b", "--endpoints", "127.0.0.1:3379"]);
     up.end("INT");
     let up = Up::start(dir, &[], "3 nodes are up");
-    up.says(endpoints);
+    up.wait_for_output(endpoints);
     assert_eq!(up.run(&["get", "a", "--endpoints", "127.0.0.1:23379"]), "b\n");
     up.end("INT");
     let dir = dir.to_str().expect("a path");
@@ -150,8 +152,8 @@ fn up_remembers_its_port_offset() {
 #[test]
 fn up_survives_closed_stdout() {
     require_root("create a network namespace");
-    let folder = tempfile::tempdir().expect("a folder");
-    let dir = folder.path();
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let dir = temp_dir.path();
     let mut process = Command::new("unshare")
         .args(["--net", "python3", "-c", IN_NAMESPACE, env!("CARGO_BIN_EXE_synod"), "up"])
         .args(["--data-dir", dir.to_str().expect("a path")])
@@ -181,8 +183,8 @@ fn up_survives_closed_stdout() {
 
 #[test]
 fn up_exits_with_error_on_invalid_setting() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut up = Up::start(folder.path(), &["--", "--election-ms", "10"], "three times");
+    let temp_dir = tempfile::tempdir().expect("a directory");
+    let mut up = Up::start(temp_dir.path(), &["--", "--election-ms", "10"], "three times");
     assert!(!up.process.wait().expect("it ends").success());
-    assert!(up.said().contains("election-ms (10)"), "{}", up.said());
+    assert!(up.printed().contains("election-ms (10)"), "{}", up.printed());
 }

@@ -75,13 +75,13 @@ fn resuming_a_session_requires_its_password() {
 
     let mut now = Client::connect(&at, before.session, &before.password);
     assert_eq!(now.session, before.session);
-    assert!(before.hear().is_none(), "there is one connection");
+    assert!(before.receive().is_none(), "there is one connection");
     let exists = |xid| Message::request(xid, 3).text("/mine").bytes(&[0]);
     now.send(exists(2));
     assert_eq!(now.reply().0.2, 0);
     now.send(Message::request(3, -11));
     assert_eq!(now.reply().0.2, 0);
-    assert!(now.hear().is_none());
+    assert!(now.receive().is_none());
     let mut other = Client::connect(&at, 0, &[0; 16]);
     other.send(exists(4));
     assert_eq!(other.reply().0.2, -101, "it went with its session");

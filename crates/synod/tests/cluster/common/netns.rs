@@ -8,8 +8,8 @@ use synod_testkit::{require_program, require_root};
 /// Namespaces with one device each, and the process that forwards packets between them.
 pub struct Wire {
     net: u32,
-    spaces: Vec<String>,
-    carrier: Child,
+    namespaces: Vec<String>,
+    forwarder: Child,
     rules: Mutex<ChildStdin>,
 }
 
@@ -23,20 +23,21 @@ impl Wire {
         require_program("ip", "apt-get install iproute2");
         let id = std::process::id();
         let net = id % 250;
-        let spaces: Vec<String> = (1..=nodes).map(|i| format!("synod-{id}-{i}")).collect();
-        for space in &spaces {
-            assert!(ip(&["netns", "add", space]), "cannot create {space}");
+        let namespaces: Vec<String> = (1..=nodes).map(|i| format!("synod-{id}-{i}")).collect();
+        for namespace in &namespaces {
+            assert!(ip(&["netns", "add", namespace]), "cannot create {namespace}");
         }
         let program = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/common/wire.py");
         let mut command = Command::new("python3");
-        command.arg(program).arg(net.to_string()).args(&spaces);
+        command.arg(program).arg(net.to_string()).args(&namespaces);
         let pipes = command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut carrier = pipes.spawn().expect("python3 starts");
-        let rules = Mutex::new(carrier.stdin.take().expect("its input"));
+        let mut forwarder = pipes.spawn().expect("python3 starts");
+        let rules = Mutex::new(forwarder.stdin.take().expect("its input"));
         let mut ready = String::new();
-        let said = BufReader::new(carrier.stdout.take().expect("its output")).read_line(&mut ready);
-        let wire = Wire { net, spaces, carrier, rules };
-        assert!(said.is_ok() && ready == "ready\n", "no network");
+        let printed =
+            BufReader::new(forwarder.stdout.take().expect("its output")).read_line(&mut ready);
+        let wire = Wire { net, namespaces, forwarder, rules };
+        assert!(printed.is_ok() && ready == "ready\n", "no network");
         wire
     }
 
@@ -47,18 +48,18 @@ impl Wire {
     /// Builds a command that runs in this node's namespace.
     pub fn inside(&self, node: usize, program: &str) -> Command {
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.spaces[node], program]);
+        command.args(["netns", "exec", &self.namespaces[node], program]);
         command
     }
 
-    fn tell(&self, line: &str) {
+    fn send_rule(&self, line: &str) {
         let mut rules = self.rules.lock().expect("lock");
         writeln!(rules, "{line}").and_then(|()| rules.flush()).expect("the network takes rules");
     }
 
     /// Drops a fraction (0 to 1) of the packets in one direction, and delays the rest.
     pub fn rule(&self, from: usize, to: usize, loss: f64, delay_ms: u32) {
-        self.tell(&format!("{} {} {loss} {delay_ms}", from + 1, to + 1));
+        self.send_rule(&format!("{} {} {loss} {delay_ms}", from + 1, to + 1));
     }
 
     /// Applies loss and delay in both directions.
@@ -68,21 +69,21 @@ impl Wire {
     }
 
     /// Silently drops packets larger than this between the two nodes (an MTU black hole).
-    pub fn narrow(&self, a: usize, b: usize, bytes: usize) {
-        self.tell(&format!("narrow {} {} {bytes}", a + 1, b + 1));
+    pub fn limit_mtu(&self, a: usize, b: usize, bytes: usize) {
+        self.send_rule(&format!("narrow {} {} {bytes}", a + 1, b + 1));
     }
 
     pub fn heal(&self) {
-        self.tell("heal");
+        self.send_rule("heal");
     }
 }
 
 impl Drop for Wire {
     fn drop(&mut self) {
-        let _ = self.carrier.kill();
-        let _ = self.carrier.wait();
-        for space in &self.spaces {
-            let _ = ip(&["netns", "del", space]);
+        let _ = self.forwarder.kill();
+        let _ = self.forwarder.wait();
+        for namespace in &self.namespaces {
+            let _ = ip(&["netns", "del", namespace]);
         }
     }
 }

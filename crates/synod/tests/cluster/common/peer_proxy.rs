@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 /// The length of the magic bytes before a connection's first frame.
 const MAGIC_LEN: usize = 8;
 /// How often a connection that lost bytes checks whether its direction has healed.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const HEAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The faults applied to one direction.
 #[derive(Clone, Copy, Default)]
@@ -42,7 +42,7 @@ pub struct Net {
 
 impl Net {
     /// Starts a proxy for each of these ports.
-    pub fn before(peers: &[u16]) -> Net {
+    pub fn in_front_of(peers: &[u16]) -> Net {
         let mut net = Net { ports: Vec::new(), rules: Arc::default(), stop: Arc::default() };
         for (node, target) in peers.iter().enumerate() {
             let port = super::free_ports(1)[0];
@@ -55,7 +55,7 @@ impl Net {
                         return;
                     }
                     let rules = rules.clone();
-                    std::thread::spawn(move || carry(stream, node, target, &rules));
+                    std::thread::spawn(move || proxy_connection(stream, node, target, &rules));
                 }
             });
         }
@@ -63,7 +63,7 @@ impl Net {
     }
 
     /// Maps a member id to a node. Traffic from unknown members passes unchanged.
-    pub fn learn(&self, member: u64, node: usize) {
+    pub fn register_member(&self, member: u64, node: usize) {
         self.rules.lock().expect("lock").nodes.insert(member, node);
     }
 
@@ -85,7 +85,7 @@ impl Net {
     }
 
     /// Restores traffic in both directions.
-    pub fn mend_both(&self, a: usize, b: usize) {
+    pub fn heal_both(&self, a: usize, b: usize) {
         self.change(a, b, |rule| rule.cut = false);
         self.change(b, a, |rule| rule.cut = false);
     }
@@ -113,7 +113,7 @@ impl Drop for Net {
 
 /// Reads the handshake, and returns the dialer's member id and the bytes read. A starting node's
 /// queries have no id.
-fn opening(stream: &mut TcpStream) -> std::io::Result<(Option<u64>, Vec<u8>)> {
+fn read_handshake(stream: &mut TcpStream) -> std::io::Result<(Option<u64>, Vec<u8>)> {
     let mut bytes = vec![0; MAGIC_LEN + 4];
     stream.read_exact(&mut bytes)?;
     let len = bytes[MAGIC_LEN..].try_into().map(u32::from_le_bytes).expect("four bytes");
@@ -125,19 +125,19 @@ fn opening(stream: &mut TcpStream) -> std::io::Result<(Option<u64>, Vec<u8>)> {
 }
 
 /// Proxies one connection until it closes.
-fn carry(mut dialler: TcpStream, node: usize, target: u16, rules: &Arc<Mutex<Rules>>) {
-    let Ok((member, first)) = opening(&mut dialler) else { return };
+fn proxy_connection(mut dialer: TcpStream, node: usize, target: u16, rules: &Arc<Mutex<Rules>>) {
+    let Ok((member, first)) = read_handshake(&mut dialer) else { return };
     let Ok(mut server) = TcpStream::connect(("127.0.0.1", target)) else { return };
-    for stream in [&dialler, &server] {
+    for stream in [&dialer, &server] {
         stream.set_nodelay(true).expect("no delay");
     }
-    let (Ok(mut back_from), Ok(mut back_to)) = (server.try_clone(), dialler.try_clone()) else {
+    let (Ok(mut back_from), Ok(mut back_to)) = (server.try_clone(), dialer.try_clone()) else {
         return;
     };
-    let there = Direction { rules: rules.clone(), member, node, towards: true };
-    let back = Direction { towards: false, ..there.clone() };
+    let forward = Direction { rules: rules.clone(), member, node, towards: true };
+    let back = Direction { towards: false, ..forward.clone() };
     let backwards = std::thread::spawn(move || back.pump(Vec::new(), &mut back_from, &mut back_to));
-    there.pump(first, &mut dialler, &mut server);
+    forward.pump(first, &mut dialer, &mut server);
     backwards.join().expect("the way back");
 }
 
@@ -156,34 +156,34 @@ struct Direction {
 impl Direction {
     fn rule(&self) -> Rule {
         let rules = self.rules.lock().expect("lock");
-        let dialler = self.member.and_then(|m| rules.nodes.get(&m));
-        let Some(&dialler) = dialler else { return Rule::default() };
-        let pair = if self.towards { (dialler, self.node) } else { (self.node, dialler) };
+        let dialer = self.member.and_then(|m| rules.nodes.get(&m));
+        let Some(&dialer) = dialer else { return Rule::default() };
+        let pair = if self.towards { (dialer, self.node) } else { (self.node, dialer) };
         rules.rules.get(&pair).copied().unwrap_or_default()
     }
 
     /// Copies bytes until either side closes, then closes both.
     fn pump(&self, first: Vec<u8>, from: &mut TcpStream, to: &mut TcpStream) {
-        let (late, arrived) = channel();
+        let (delayed, arrived) = channel();
         let mut out = to.try_clone().expect("a socket");
-        let writer = std::thread::spawn(move || write_late(&arrived, &mut out));
-        self.take(first, from, &late);
-        drop(late);
+        let writer = std::thread::spawn(move || write_delayed(&arrived, &mut out));
+        self.take(first, from, &delayed);
+        drop(delayed);
         writer.join().expect("the writer");
         let _ = from.shutdown(Shutdown::Both);
         let _ = to.shutdown(Shutdown::Both);
     }
 
-    fn take(&self, first: Vec<u8>, from: &mut TcpStream, late: &Sender<(Instant, Vec<u8>)>) {
+    fn take(&self, first: Vec<u8>, from: &mut TcpStream, delayed: &Sender<(Instant, Vec<u8>)>) {
         let mut buffer = vec![0; 64 << 10];
         let mut bytes = first;
         loop {
             if !bytes.is_empty() {
                 let rule = self.rule();
                 if rule.cut {
-                    return self.swallow(from, &mut buffer);
+                    return self.discard_until_healed(from, &mut buffer);
                 }
-                if late.send((Instant::now() + rule.delay, bytes)).is_err() {
+                if delayed.send((Instant::now() + rule.delay, bytes)).is_err() {
                     return;
                 }
             }
@@ -195,8 +195,8 @@ impl Direction {
     }
 
     /// Discards data until the direction heals or the connection closes.
-    fn swallow(&self, from: &mut TcpStream, buffer: &mut [u8]) {
-        from.set_read_timeout(Some(LOOK_AGAIN)).expect("a time-out");
+    fn discard_until_healed(&self, from: &mut TcpStream, buffer: &mut [u8]) {
+        from.set_read_timeout(Some(HEAL_POLL_INTERVAL)).expect("a time-out");
         while self.rule().cut {
             match from.read(buffer) {
                 Ok(0) => return,
@@ -214,7 +214,7 @@ pub fn is_timeout(e: &std::io::Error) -> bool {
 }
 
 /// Writes each chunk at its due time, in order.
-fn write_late(arrived: &Receiver<(Instant, Vec<u8>)>, to: &mut TcpStream) {
+fn write_delayed(arrived: &Receiver<(Instant, Vec<u8>)>, to: &mut TcpStream) {
     for (due, bytes) in arrived {
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
         if to.write_all(&bytes).is_err() {

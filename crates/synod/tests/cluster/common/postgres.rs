@@ -24,7 +24,7 @@ pub fn programs() -> PathBuf {
 }
 
 /// The server refuses to run as root.
-pub fn as_its_user(program: &Path) -> Command {
+pub fn as_postgres_user(program: &Path) -> Command {
     if rustix::process::getuid().is_root() {
         let mut command = Command::new("setpriv");
         command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]).arg(program);
@@ -37,7 +37,7 @@ impl Postgres {
     /// Initializes and starts a server.
     pub fn start(programs: &Path, name: &'static str) -> Postgres {
         let server = Postgres::prepare(programs, name);
-        let made = as_its_user(&programs.join("initdb"))
+        let made = as_postgres_user(&programs.join("initdb"))
             .args(["--auth=trust", "--username=postgres", "--no-sync", "-D"])
             .arg(server.data())
             .stdout(Stdio::null())
@@ -51,8 +51,8 @@ impl Postgres {
     /// Starts a streaming standby from a base backup of this server.
     pub fn standby(&self) -> Postgres {
         let standby = Postgres::prepare(&self.programs, self.name);
-        let made = as_its_user(&self.programs.join("pg_basebackup"))
-            .args(["-R", "-c", "fast", "--no-sync", "-d", &self.at(), "-D"])
+        let made = as_postgres_user(&self.programs.join("pg_basebackup"))
+            .args(["-R", "-c", "fast", "--no-sync", "-d", &self.conninfo(), "-D"])
             .arg(standby.data())
             .status();
         assert!(made.expect("pg_basebackup runs").success());
@@ -62,7 +62,7 @@ impl Postgres {
     }
 
     fn prepare(programs: &Path, name: &'static str) -> Postgres {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         if rustix::process::getuid().is_root() {
             let owner = Command::new("chown").arg("postgres").arg(dir.path()).status();
             assert!(owner.expect("chown runs").success());
@@ -81,7 +81,7 @@ impl Postgres {
 
     /// Starts the process. It may exit immediately if its predecessor is still shutting down.
     pub fn spawn(&self) {
-        let server = as_its_user(&self.programs.join("postgres"))
+        let server = as_postgres_user(&self.programs.join("postgres"))
             .args(["-c", "listen_addresses=127.0.0.1", "-c", "unix_socket_directories="])
             .args(["-c", "max_prepared_transactions=200", "-c", &format!("port={}", self.port)])
             .arg("-D")
@@ -108,20 +108,20 @@ impl Postgres {
         *self.server() = None;
     }
 
-    pub fn at(&self) -> String {
+    pub fn conninfo(&self) -> String {
         format!("host=127.0.0.1 port={} user=postgres dbname=postgres", self.port)
     }
 
     pub fn run(&self, statements: &str) -> Output {
         let mut psql = Command::new("psql");
-        psql.args(["-X", "-A", "-t", "-q", "-v", "ON_ERROR_STOP=1", "-d", &self.at()]);
+        psql.args(["-X", "-A", "-t", "-q", "-v", "ON_ERROR_STOP=1", "-d", &self.conninfo()]);
         // A prepared transaction holds its row locks until it is resolved.
         psql.env("PGOPTIONS", "-c lock_timeout=20s");
         psql.args(["-c", statements]).output().expect("psql runs")
     }
 
     /// Runs a query and returns its output.
-    pub fn ask(&self, query: &str) -> String {
+    pub fn query_value(&self, query: &str) -> String {
         let done = self.run(query);
         assert!(done.status.success(), "{query}: {}", String::from_utf8_lossy(&done.stderr));
         String::from_utf8(done.stdout).expect("text").trim().to_owned()

@@ -65,7 +65,7 @@ impl Requests {
             50..57 => Request::Delete(self.delete()),
             57..81 => {
                 let mut txn = self.txn(0);
-                spare_etcd(&mut txn);
+                avoid_etcd_bugs(&mut txn);
                 Request::Txn(txn)
             }
             81..83 => Request::Compact(self.compact()),
@@ -257,7 +257,7 @@ impl Requests {
 /// etcd 3.5.1 dies of a transaction that deletes a key (in a range with an end of
 /// `\0`, which its check for duplicates does not see) and then puts it, keeping a
 /// value or lease that is gone. Such puts keep nothing.
-fn spare_etcd(txn: &mut pb::TxnRequest) {
+fn avoid_etcd_bugs(txn: &mut pb::TxnRequest) {
     use pb::request_op::Request as Op;
     let mut deletes = false;
     visit(txn, &mut |op| {

@@ -8,7 +8,7 @@ pub use synod_testkit::wait_until as until;
 /// Creates a command with default signal dispositions, like a shell's foreground job. Otherwise it
 /// would inherit the signals that the test runner ignores (`nohup`, `&`).
 #[allow(unsafe_code)]
-pub fn from_a_shell(program: &str) -> Command {
+pub fn foreground_command(program: &str) -> Command {
     let mut command = Command::new(program);
     let reset = || {
         for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGTERM] {
@@ -24,7 +24,7 @@ pub fn from_a_shell(program: &str) -> Command {
 
 /// Builds a `synod` command with these endpoints and arguments.
 pub fn synod(endpoints: &str, args: &[&str]) -> Command {
-    let mut command = from_a_shell(env!("CARGO_BIN_EXE_synod"));
+    let mut command = foreground_command(env!("CARGO_BIN_EXE_synod"));
     // Insert before `--`, after which all arguments belong to the child command.
     command.args([args[0], "--endpoints", endpoints]).args(&args[1..]).stdin(Stdio::null());
     command

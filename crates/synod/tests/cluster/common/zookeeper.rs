@@ -89,7 +89,7 @@ impl Client {
         let mut client = Client { stream, session: 0, password: Vec::new() };
         let hello = Message::default().int(0).long(0).int(timeout_ms).long(session);
         client.send(hello.int(password.len() as i32).bytes(password).bytes(&[0]));
-        let mut welcome = client.hear().expect("an answer");
+        let mut welcome = client.receive().expect("an answer");
         let (version, timeout) = (welcome.int(), welcome.int());
         client.session = welcome.long();
         assert_eq!((version, timeout), (0, if client.session == 0 { 0 } else { timeout_ms }));
@@ -104,7 +104,7 @@ impl Client {
     }
 
     /// Reads the next message, or returns `None` if the connection has closed.
-    pub fn hear(&mut self) -> Option<Answer> {
+    pub fn receive(&mut self) -> Option<Answer> {
         let mut length = [0; 4];
         self.stream.read_exact(&mut length).ok()?;
         let mut message = vec![0; u32::from_be_bytes(length) as usize];
@@ -114,7 +114,7 @@ impl Client {
 
     /// Reads the next message, and returns its xid, zxid, error code and body.
     pub fn reply(&mut self) -> ((i32, i64, i32), Answer) {
-        let mut answer = self.hear().expect("a message");
+        let mut answer = self.receive().expect("a message");
         ((answer.int(), answer.long(), answer.int()), answer)
     }
 

@@ -1,6 +1,6 @@
 //! The console's actions, their authorization, and the redirect to the console.
 
-use super::told;
+use super::run_json;
 use crate::common::http::{http, http_with};
 use crate::common::shell::{run, text, until};
 use crate::common::{Cluster, etcdctl, output};
@@ -70,7 +70,7 @@ fn console_actions_require_authorization() {
     assert!(jobs("find=other")["jobs"][0].is_null());
     until("the member's token", || act(&format!("lead?name=n{next}"), &[ROOT, MARK]).0 == 200);
     until("the new leader", || {
-        let summary = told(&at, &["explain", "--user", "root:root"])["summary"].to_string();
+        let summary = run_json(&at, &["explain", "--user", "root:root"])["summary"].to_string();
         summary.contains(&format!("n{next} leads"))
     });
     assert!(
@@ -95,7 +95,7 @@ fn console_actions_require_authorization() {
 #[test]
 fn restart_reruns_both_running_and_finished_jobs() {
     let cluster = Cluster::with_settings(1, &["--jobs"]);
-    let (at, starts) = (cluster.endpoints(), cluster.folder().join("starts"));
+    let (at, starts) = (cluster.endpoints(), cluster.dir().join("starts"));
     let count = || std::fs::read_to_string(&starts).unwrap_or_default().lines().count();
     // The first run ignores SIGTERM, so the restart has to wait until it is killed.
     let program = "echo >>$0; test $(wc -l <$0) -gt 1 || { trap '' TERM; sleep 60; }";
@@ -107,7 +107,7 @@ fn restart_reruns_both_running_and_finished_jobs() {
     assert_eq!(restarted, (200, "{}\n".into()));
     let is_done = || http(&at, "GET", "/synod/jobs?job=sum", "").1.contains("\"state\":\"done\"");
     until("its second run", || count() == 2 && is_done());
-    assert_eq!(told(&at, &["job", "restart", "sum"])["job"], "sum");
+    assert_eq!(run_json(&at, &["job", "restart", "sum"])["job"], "sum");
     until("its third run", || count() == 3 && is_done());
     let unknown = run(&at, &["job", "restart", "other"]);
     assert!(text(&unknown.stderr).contains("there is no job"), "{}", text(&unknown.stderr));

@@ -1,6 +1,6 @@
 //! Planned operations raise no incidents.
 
-use super::{stop, told};
+use super::{run_json, stop};
 use crate::common::Cluster;
 use crate::common::load::Load;
 use crate::common::shell::until;
@@ -8,14 +8,14 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 /// Longer than the minimum duration of an incident.
-const A_WHILE: Duration = Duration::from_secs(5);
+const OBSERVATION_TIME: Duration = Duration::from_secs(5);
 
 /// Waits until each node sees all nodes and a leader, and none warns about its previous shutdown.
 fn settle(cluster: &Cluster) {
     cluster.wait_ready();
     for i in 0..3 {
         until("all to be well", || {
-            let found = told(&cluster.endpoint(i), &["doctor"]);
+            let found = run_json(&cluster.endpoint(i), &["doctor"]);
             let summary = found["summary"].to_string();
             let is_well =
                 summary.contains("3 of 3 nodes answer") && !summary.contains("no node leads");
@@ -32,15 +32,15 @@ fn graceful_restarts_raise_no_incident() {
     let load = Load::start(&cluster, Duration::from_millis(50));
     for i in 0..3 {
         stop(&mut cluster, i);
-        std::thread::sleep(A_WHILE);
+        std::thread::sleep(OBSERVATION_TIME);
         cluster.spawn(i);
         settle(&cluster);
     }
     (0..2).for_each(|i| stop(&mut cluster, i));
-    std::thread::sleep(A_WHILE);
+    std::thread::sleep(OBSERVATION_TIME);
     stop(&mut cluster, 2);
     cluster.spawn(0);
-    std::thread::sleep(A_WHILE);
+    std::thread::sleep(OBSERVATION_TIME);
     (1..3).for_each(|i| cluster.spawn(i));
     settle(&cluster);
     drop(load.finish());
@@ -65,7 +65,7 @@ fn member_with_wrong_client_url_is_not_reported_stopped() {
     settle(&cluster);
     let moved = (cluster.leader() + 1) % 3;
     let asked = cluster.endpoint((moved + 1) % 3);
-    let found = || told(&asked, &["doctor"]);
+    let found = || run_json(&asked, &["doctor"]);
     stop(&mut cluster, moved);
     until("its last words", || found()["warnings"].to_string().contains("was told to stop"));
     let elsewhere = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -77,6 +77,6 @@ fn member_with_wrong_client_url_is_not_reported_stopped() {
         node["url"] == url && node["signals"].is_null() && node["ended"].is_null()
     });
     let found = found();
-    let said = format!("{} {}", found["incidents"], found["warnings"]);
-    assert!(!said.contains("told to stop") && !said.contains("does not run"), "{said}");
+    let printed = format!("{} {}", found["incidents"], found["warnings"]);
+    assert!(!printed.contains("told to stop") && !printed.contains("does not run"), "{printed}");
 }

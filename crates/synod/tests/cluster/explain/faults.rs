@@ -22,21 +22,26 @@ const fn fault(
 }
 
 /// The faults that run by default.
-pub const USUAL: [&str; 5] =
+pub const DEFAULT_CASES: [&str; 5] =
     ["slow disk", "killed leader", "paused follower", "cut link", "service with its database"];
 
 pub const FAULTS: &[Fault] = &[
-    fault("slow disk", ("slow disk", "follower"), |s| s.sick(s.follower, [250, 0, 0]), Stage::well),
+    fault(
+        "slow disk",
+        ("slow disk", "follower"),
+        |s| s.inject_faults(s.follower, [250, 0, 0]),
+        Stage::well,
+    ),
     fault(
         "slow disk of the leader",
         ("slow disk", "leader"),
-        |s| s.sick(s.leader, [250, 0, 0]),
+        |s| s.inject_faults(s.leader, [250, 0, 0]),
         Stage::well,
     ),
     fault(
         "disk that fails a sync",
         ("node ended", "follower"),
-        |s| s.sick(s.follower, [0, 1, 0]),
+        |s| s.inject_faults(s.follower, [0, 1, 0]),
         Stage::started_again,
     ),
     fault(
@@ -48,7 +53,7 @@ pub const FAULTS: &[Fault] = &[
     fault(
         "clock that jumps",
         ("clock differs", "follower"),
-        |s| s.sick(s.follower, [0, 0, 37]),
+        |s| s.inject_faults(s.follower, [0, 0, 37]),
         Stage::well,
     ),
     fault("cut link", ("link cut", "link"), |s| s.link(1.0, 0), Stage::well),
@@ -71,7 +76,7 @@ pub const FAULTS: &[Fault] = &[
     fault(
         "link that loses large packets",
         ("large packets lost", "link"),
-        |s| s.cluster.wire().narrow(s.follower, s.other, 1_000),
+        |s| s.cluster.wire().limit_mtu(s.follower, s.other, 1_000),
         Stage::well,
     ),
     fault(
@@ -83,10 +88,10 @@ pub const FAULTS: &[Fault] = &[
     fault(
         "all clocks go back",
         ("clocks went back", ""),
-        |s| (0..3).for_each(|i| s.sick(i, [0, 0, -300])),
+        |s| (0..3).for_each(|i| s.inject_faults(i, [0, 0, -300])),
         Stage::well,
     ),
-    fault("inodes used up", ("inodes used up", "follower"), Stage::litter, Stage::tidy),
+    fault("inodes used up", ("inodes used up", "follower"), Stage::exhaust_inodes, Stage::tidy),
     fault(
         "check that flaps",
         ("check flaps", "web"),
@@ -139,7 +144,7 @@ pub const FAULTS: &[Fault] = &[
     fault(
         "node that may use little of a processor",
         ("short of CPU", "follower"),
-        |s| s.starve(s.follower),
+        |s| s.starve_cpu(s.follower),
         Stage::fed,
     ),
     fault(

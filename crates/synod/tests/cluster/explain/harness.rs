@@ -14,8 +14,8 @@ use synod_api_proto::etcdserverpb::watch_client::WatchClient;
 use tonic::transport::Channel;
 
 /// An incident counts as the verdict once it has been the most severe for this long.
-const LASTS: Duration = Duration::from_secs(2);
-const PATIENCE: Duration = Duration::from_secs(40);
+const VERDICT_STABLE_FOR: Duration = Duration::from_secs(2);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A cluster with injectable disk, clock, network and process faults.
 pub struct Stage {
@@ -42,8 +42,8 @@ fn group() -> (PathBuf, bool) {
 
 impl Stage {
     pub fn new() -> Stage {
-        let folder = tempfile::tempdir().expect("a folder").keep();
-        let library = folder.join("faults.so");
+        let dir = tempfile::tempdir().expect("a directory").keep();
+        let library = dir.join("faults.so");
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/common/faults.c");
         let mut compiler = Command::new("cc");
         compiler.args(["-shared", "-fPIC", "-o"]).arg(&library).args([source, "-ldl"]);
@@ -52,9 +52,9 @@ impl Stage {
         let settings = ["--quota-bytes", "100000000"];
         let cluster = Cluster::with_wire(3, &settings, |node| {
             disks.borrow_mut().push(Mounted::new(&node.dir, "16g"));
-            let told = folder.join(&node.name);
-            std::fs::write(&told, [0; 12]).expect("a file");
-            node.vars = vec![("LD_PRELOAD", library.clone()), ("FAULTS", told)];
+            let fault_settings = dir.join(&node.name);
+            std::fs::write(&fault_settings, [0; 12]).expect("a file");
+            node.vars = vec![("LD_PRELOAD", library.clone()), ("FAULTS", fault_settings)];
         });
         let disks = disks.into_inner();
         Stage {
@@ -68,9 +68,9 @@ impl Stage {
         }
     }
 
-    pub fn sick(&self, node: usize, told: [i32; 3]) {
+    pub fn inject_faults(&self, node: usize, fault_settings: [i32; 3]) {
         let file = &self.cluster.nodes[node].vars[1].1;
-        let bytes: Vec<u8> = told.iter().flat_map(|n| n.to_ne_bytes()).collect();
+        let bytes: Vec<u8> = fault_settings.iter().flat_map(|n| n.to_ne_bytes()).collect();
         let file = File::options().write(true).open(file).expect("its file");
         file.write_all_at(&bytes, 0).expect("written");
     }
@@ -79,13 +79,13 @@ impl Stage {
         self.cluster.wire().both(self.follower, self.other, loss, delay_ms);
     }
 
-    pub fn well(&mut self) {
-        (0..3).for_each(|i| self.sick(i, [0; 3]));
+    pub fn recover(&mut self) {
+        (0..3).for_each(|i| self.inject_faults(i, [0; 3]));
         self.cluster.wire().heal();
     }
 
     pub fn started_again(&mut self) {
-        self.well();
+        self.recover();
         for i in 0..3 {
             let child = self.cluster.nodes[i].child.as_mut();
             if child.is_none_or(|child| child.try_wait().expect("wait").is_some()) {
@@ -106,11 +106,11 @@ impl Stage {
     }
 
     /// Exhausts the inodes of a follower's disk with empty files.
-    pub fn litter(&mut self) {
+    pub fn exhaust_inodes(&mut self) {
         self.disks[self.follower].inodes(2_000);
-        let folder = self.cluster.nodes[self.follower].dir.join("litter");
-        std::fs::create_dir(&folder).expect("a folder");
-        let full = (0..2_000).find(|n| File::create(folder.join(n.to_string())).is_err());
+        let dir = self.cluster.nodes[self.follower].dir.join("litter");
+        std::fs::create_dir(&dir).expect("a directory");
+        let full = (0..2_000).find(|n| File::create(dir.join(n.to_string())).is_err());
         assert!(full.is_some(), "there are inodes left");
     }
 
@@ -120,7 +120,7 @@ impl Stage {
         self.started_again();
     }
 
-    pub fn starve(&mut self, node: usize) {
+    pub fn starve_cpu(&mut self, node: usize) {
         let (group, old) = group();
         std::fs::create_dir(&group).expect("a control group, which needs root");
         let limit = if old { ("cpu.cfs_quota_us", "2000") } else { ("cpu.max", "2000 100000") };
@@ -149,11 +149,11 @@ impl Stage {
         }
     }
 
-    pub fn service(&mut self, name: &str, instance: &str, check: &str, more: &[&str]) {
+    pub fn service(&mut self, name: &str, instance: &str, check: &str, extra: &[&str]) {
         let check = format!("exec:{check}");
         let mut args = vec!["service", "register", name, "--instance", instance];
         args.extend(["--check", &check, "--every", "200", "--address", "127.0.0.1:1"]);
-        args.extend(more);
+        args.extend(extra);
         let mut agent = synod(&self.cluster.endpoints(), &args);
         let child = agent.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         self.programs.push(child.expect("it starts"));
@@ -317,10 +317,10 @@ impl Stage {
                 last = (Instant::now(), now);
             }
             let waited = begun.elapsed();
-            if last.0.elapsed() >= LASTS && last.1.0.is_empty() != is_fault {
+            if last.0.elapsed() >= VERDICT_STABLE_FOR && last.1.0.is_empty() != is_fault {
                 return (last.1, last.0 - begun);
             }
-            if waited > PATIENCE {
+            if waited > WAIT_TIMEOUT {
                 eprintln!("{:#}", found["incidents"]);
                 return (last.1, waited);
             }
@@ -357,8 +357,8 @@ impl Drop for Stage {
         if group().0.exists() {
             self.fed();
         }
-        if let Some(folder) = self.cluster.nodes[0].vars[0].1.parent() {
-            let _ = std::fs::remove_dir_all(folder);
+        if let Some(dir) = self.cluster.nodes[0].vars[0].1.parent() {
+            let _ = std::fs::remove_dir_all(dir);
         }
     }
 }

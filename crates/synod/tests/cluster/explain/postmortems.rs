@@ -2,7 +2,7 @@
 //! without knowledge of the diagnosis rules. `docs/internals/postmortems.md` has the sources and
 //! the results.
 
-use super::told;
+use super::run_json;
 use crate::common::http::{http, try_http};
 use crate::common::shell::{run, synod, text, until};
 use crate::common::{Cluster, block_on, free_ports};
@@ -21,11 +21,11 @@ use tokio_stream::StreamExt;
 use tonic::transport::Channel;
 
 /// How long to wait for a correct verdict.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The source address of the test clients.
 const CLIENT: &str = "127.0.0.1";
 /// The cases that run by default. They put no load on the machine.
-const USUAL: [&str; 2] =
+const DEFAULT_CASES: [&str; 2] =
     ["client that keeps a replaced key pair", "watch that retries a compacted revision"];
 /// Cases that no rule diagnoses. They run only when selected by name.
 const NOT_KNOWN: [&str; 4] = [
@@ -41,7 +41,7 @@ struct Case {
     place: &'static str,
     causes: &'static [&'static str],
     settings: &'static [&'static str],
-    make: fn(&mut Scene),
+    make: fn(&mut Scenario),
 }
 
 const CASES: &[Case] = &[
@@ -50,84 +50,84 @@ const CASES: &[Case] = &[
         place: CLIENT,
         causes: &["large read", "expensive", "range", "lists"],
         settings: &[],
-        make: Scene::lists,
+        make: Scenario::lists,
     },
     Case {
         name: "thousands of watchers of one busy key",
         place: CLIENT,
         causes: &["watchers", "watches"],
         settings: &[],
-        make: Scene::crowd,
+        make: Scenario::crowd,
     },
     Case {
         name: "client that keeps a replaced key pair",
         place: CLIENT,
         causes: &["access key", "key pair", "credentials", "signature"],
         settings: &["--listen-s3-urls", "http://127.0.0.1:0"],
-        make: Scene::rotation,
+        make: Scenario::rotation,
     },
     Case {
         name: "attribute that a service asks for is renamed",
         place: "router",
         causes: &["role"],
         settings: &["--jobs", "--job-attributes", "role=master"],
-        make: Scene::renamed,
+        make: Scenario::renamed,
     },
     Case {
         name: "client that leaks connections",
         place: "127.0.0.2",
         causes: &["connections"],
         settings: &["--max-connections", "400"],
-        make: Scene::connections,
+        make: Scenario::connections,
     },
     Case {
         name: "instance that passes its check and answers 500",
         place: "broken",
         causes: &["500", "5xx", "errors", "fail"],
         settings: &[],
-        make: Scene::liar,
+        make: Scenario::liar,
     },
     Case {
         name: "two machines register as one instance",
         place: "localhost",
         causes: &["same name", "twice", "duplicate", "two "],
         settings: &[],
-        make: Scene::twins,
+        make: Scenario::twins,
     },
     Case {
         name: "watch that retries a compacted revision",
         place: CLIENT,
         causes: &["compacted"],
         settings: &[],
-        make: Scene::stale,
+        make: Scenario::stale,
     },
     Case {
         name: "port of a service is taken",
         place: "shop",
         causes: &["in use", "port"],
         settings: &["--jobs"],
-        make: Scene::squatter,
+        make: Scenario::squatter,
     },
     Case {
         name: "label with a value for each request",
         place: "shop_requests_total",
         causes: &["series"],
         settings: &["--monitor-series", "10000"],
-        make: Scene::labels,
+        make: Scenario::labels,
     },
     Case {
         name: "client that never cancels its watches",
         place: CLIENT,
         causes: &["watchers", "watches"],
         settings: &[],
-        make: Scene::hoard,
+        make: Scenario::open_many_watches,
     },
     Case {
         name: "route to a service without instances",
         place: "ledger",
         causes: &["no instance"],
         settings: &[],
-        make: Scene::nowhere,
+        make: Scenario::nowhere,
     },
 ];
 
@@ -143,7 +143,7 @@ class Page(http.server.BaseHTTPRequestHandler):
 http.server.ThreadingHTTPServer(('127.0.0.1', int(sys.argv[1])), Page).serve_forever()";
 
 /// A cluster with the programs and clients of one fault.
-struct Scene {
+struct Scenario {
     /// Dropped first, because the runtime waits for the threads that poll it.
     lasts: Arc<()>,
     clients: Runtime,
@@ -165,12 +165,12 @@ async fn pause(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
 }
 
-impl Scene {
-    fn new(settings: &[&str]) -> Scene {
+impl Scenario {
+    fn new(settings: &[&str]) -> Scenario {
         let mut clients = tokio::runtime::Builder::new_multi_thread();
         let clients = clients.worker_threads(2).enable_all().build().expect("a runtime");
         let cluster = Cluster::with_settings(3, settings);
-        Scene { lasts: Arc::default(), clients, programs: Vec::new(), taken: None, cluster }
+        Scenario { lasts: Arc::default(), clients, programs: Vec::new(), taken: None, cluster }
     }
 
     fn channel(&self) -> Channel {
@@ -287,7 +287,7 @@ impl Scene {
     }
 
     fn renamed(&mut self) {
-        let id = self.cluster.folder().join("router").display().to_string();
+        let id = self.cluster.dir().join("router").display().to_string();
         let serve = format!("echo $$ >{id}; exec python3 -m http.server --bind 127.0.0.1 $PORT");
         self.run(&["deploy", "router", "--where", "role=master", "--command", "sh", "-c", &serve]);
         self.cluster.settings[2] = "role=control-plane".into();
@@ -376,7 +376,7 @@ impl Scene {
         self.again(500, move || _ = push());
     }
 
-    fn hoard(&mut self) {
+    fn open_many_watches(&mut self) {
         let mut client = WatchClient::new(self.channel());
         self.clients.spawn(async move {
             let (more, requests) = tokio::sync::mpsc::channel(500);
@@ -404,7 +404,7 @@ impl Scene {
     fn verdict(&self, case: &Case) -> (bool, Value) {
         let begun = Instant::now();
         loop {
-            let found = told(&self.cluster.endpoints(), &["explain"]);
+            let found = run_json(&self.cluster.endpoints(), &["explain"]);
             // A machine that runs other tests may really be too busy.
             let is_busy =
                 |one: &&Value| one["cause"] == "overload" || one["cause"] == "short of CPU";
@@ -412,7 +412,7 @@ impl Scene {
             let worst = all.find(|one| !is_busy(one)).map(Value::to_string).unwrap_or_default();
             let is_named =
                 worst.contains(case.place) && case.causes.iter().any(|word| worst.contains(word));
-            if is_named || begun.elapsed() > scaled(PATIENCE) {
+            if is_named || begun.elapsed() > scaled(WAIT_TIMEOUT) {
                 return (is_named, found);
             }
             std::thread::sleep(Duration::from_secs(2));
@@ -430,7 +430,7 @@ pub fn has(names: &str) -> bool {
 fn faults_from_postmortems_are_diagnosed() {
     let asked = std::env::var("SYNOD_FAULTS").unwrap_or_default();
     let is_asked = |case: &&Case| match &asked[..] {
-        "" => USUAL.contains(&case.name),
+        "" => DEFAULT_CASES.contains(&case.name),
         "all" => !NOT_KNOWN.contains(&case.name),
         names => names.split(',').any(|name| case.name.contains(name)),
     };
@@ -439,7 +439,7 @@ fn faults_from_postmortems_are_diagnosed() {
     }
     let mut missed = Vec::new();
     for case in CASES.iter().filter(is_asked) {
-        let mut scene = Scene::new(case.settings);
+        let mut scene = Scenario::new(case.settings);
         (case.make)(&mut scene);
         let begun = Instant::now();
         let (is_named, found) = scene.verdict(case);

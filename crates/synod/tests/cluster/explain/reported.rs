@@ -1,6 +1,6 @@
 //! Faults that operators have reported, and that need a cluster of their own.
 
-use super::{stop, told};
+use super::{run_json, stop};
 use crate::common::shell::{run, text, until};
 use crate::common::{Cluster, output};
 use crate::objects::{Aws, url};
@@ -11,7 +11,7 @@ use std::path::Path;
 fn headline(at: &str, cause: &str) -> Value {
     let mut found = Value::Null;
     until(cause, || {
-        found = told(at, &["explain"]);
+        found = run_json(at, &["explain"]);
         found["incidents"][0]["cause"] == cause
     });
     let worst = &found["incidents"][0];
@@ -21,7 +21,7 @@ fn headline(at: &str, cause: &str) -> Value {
 }
 
 /// Writes `node.pem`, valid for this many days, with its key and CA.
-fn certify(folder: &Path, days: &str) {
+fn certify(dir: &Path, days: &str) {
     let script = "cd $0 && new='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
         test -e ca.pem || {
             openssl req -x509 $new -subj /CN=ca -keyout ca.key -out ca.pem &&
@@ -30,16 +30,16 @@ fn certify(folder: &Path, days: &str) {
         } &&
         openssl x509 -req -in node.csr -CA ca.pem -CAkey ca.key -extfile names -days $1 -out new.pem &&
         mv new.pem node.pem";
-    let folder = folder.to_str().expect("UTF-8");
-    let (ok, out, err) = output(Path::new("sh"), &["-c", script, folder, days]);
+    let dir = dir.to_str().expect("UTF-8");
+    let (ok, out, err) = output(Path::new("sh"), &["-c", script, dir, days]);
     assert!(ok, "{out}{err}");
 }
 
 #[test]
 fn certificates_that_expired_during_downtime_are_diagnosed() {
     let mut cluster = Cluster::prepare(3, &[]);
-    let folder = cluster.folder().to_owned();
-    let file = |name: &str| folder.join(name).display().to_string();
+    let dir = cluster.dir().to_owned();
+    let file = |name: &str| dir.join(name).display().to_string();
     let (certificate, key, authority) = (file("node.pem"), file("node.key"), file("ca.pem"));
     cluster.settings = ["--peer-cert-file", &certificate, "--peer-key-file", &key]
         .into_iter()
@@ -47,18 +47,18 @@ fn certificates_that_expired_during_downtime_are_diagnosed() {
         .map(str::to_owned)
         .collect();
     cluster.peer_scheme = "https";
-    certify(&folder, "90");
+    certify(&dir, "90");
     cluster.start_all();
     (0..3).for_each(|i| stop(&mut cluster, i));
     // This certificate expires in the second in which it is issued.
-    certify(&folder, "0");
+    certify(&dir, "0");
     std::thread::sleep(std::time::Duration::from_secs(2));
     (0..3).for_each(|i| cluster.spawn(i));
     let at = cluster.endpoints();
     until("an answer", || run(&at, &["explain"]).status.success());
     let worst = headline(&at, "certificate ended");
     assert!(worst["remedy"].to_string().contains("peer-cert-file"), "{worst}");
-    certify(&folder, "90");
+    certify(&dir, "90");
     until("the remedy to work", || run(&at, &["put", "a", "1"]).status.success());
 }
 
@@ -66,7 +66,7 @@ fn certificates_that_expired_during_downtime_are_diagnosed() {
 fn lost_object_is_the_top_incident() {
     let cluster = Cluster::with_settings(3, &["--listen-s3-urls", "http://127.0.0.1:0"]);
     let (at, aws, url) = (cluster.endpoints(), Aws::of(&cluster), url(&cluster, 0));
-    let file = cluster.folder().join("photo");
+    let file = cluster.dir().join("photo");
     std::fs::write(&file, vec![7; 1 << 20]).expect("written");
     aws.s3(&url, &["mb", "s3://photos"]);
     aws.s3(&url, &["cp", file.to_str().expect("UTF-8"), "s3://photos/sea"]);

@@ -1,6 +1,6 @@
 //! Changes are recorded, survive restarts, and are linked to related incidents.
 
-use super::{stop, told};
+use super::{run_json, stop};
 use crate::common::Cluster;
 use crate::common::http::http;
 use crate::common::shell::{run, text, until};
@@ -28,7 +28,7 @@ fn incident_is_linked_to_the_preceding_change() {
     let value = "x".repeat(60_000);
     until("the quota", || !run(&at, &["put", "a", &value]).status.success());
     until("the setting as the suspect", || {
-        let worst = &told(&at, &["explain"])["incidents"][0];
+        let worst = &run_json(&at, &["explain"])["incidents"][0];
         worst["cause"] == "quota used up" && worst["change"]["kind"] == "setting"
     });
     let words = text(&run(&at, &["explain"]).stdout);

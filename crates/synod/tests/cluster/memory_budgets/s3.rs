@@ -46,7 +46,7 @@ fn connect<'a>(node: &Cluster, url: &'a str) -> Client<'a> {
     let variables = key().1;
     let pair = variables.split_whitespace().filter_map(|word| Some(word.split_once('=')?.1));
     let key_pair = pair.collect::<Vec<_>>().join(":");
-    let client = Client { url, key_pair, body_file: node.folder().join("body") };
+    let client = Client { url, key_pair, body_file: node.dir().join("body") };
     wait_until("the bucket exists", || client.put("box", "", "").is_ok());
     wait_until("objects are accepted", || client.put("box/first", "", "x").is_ok());
     client

@@ -19,7 +19,7 @@ fn connect(address: &str) -> Client {
 fn call(client: &mut Client, request: Message) -> Outcome {
     let frame = Message::default().int(request.0.len() as i32).bytes(&request.0);
     client.stream.write_all(&frame.0).map_err(|_| CLOSED)?;
-    let mut response = client.hear().ok_or(CLOSED)?;
+    let mut response = client.receive().ok_or(CLOSED)?;
     match (response.int(), response.long(), response.int()) {
         (_, _, 0) => Ok(()),
         (_, _, error) => Err(format!("error {error}.")),

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use synod_testkit::Process;
 
 /// Calls that concern the whole cluster, by the start of their paths. `who.rs` has their rows.
-const OF_THE_CLUSTER: [&str; 8] = [
+const CLUSTER_WIDE_CALLS: [&str; 8] = [
     "/v3/auth/",
     "/v3/cluster/",
     "/v3/maintenance/",
@@ -42,7 +42,7 @@ type Row = (&'static str, Value, Effect);
 
 /// Each caller takes locks of its own name with its own lease, so that no call waits for another.
 fn etcd_rows(caller: &str, lease: i64) -> Vec<Row> {
-    let (key, office) = (base64("team/key"), json!({"name": base64("team/office")}));
+    let (key, election_name) = (base64("team/key"), json!({"name": base64("team/office")}));
     let (get, put) = (json!({"key": key}), json!({"key": key, "value": base64("new")}));
     let own = |what: &str| base64(&format!("team/{caller}-{what}"));
     let leader =
@@ -64,8 +64,8 @@ fn etcd_rows(caller: &str, lease: i64) -> Vec<Row> {
         ("/v3/kv/lease/revoke", leased, Writes),
         ("/v3/lock/lock", json!({"name": own("mutex"), "lease": lease}), Writes),
         ("/v3/lock/unlock", json!({"key": own("mutex/1")}), Writes),
-        ("/v3/election/leader", office.clone(), Reads),
-        ("/v3/election/observe", office, Reads),
+        ("/v3/election/leader", election_name.clone(), Reads),
+        ("/v3/election/observe", election_name, Reads),
         ("/v3/election/campaign", json!({"name": own("v3"), "lease": lease}), Writes),
         ("/v3/election/proclaim", leader.clone(), Writes),
         ("/v3/election/resign", leader, Writes),
@@ -78,19 +78,19 @@ fn synod_rows(caller: &str, session: i64, of_root: i64) -> Vec<Row> {
         |what: &str| json!({"name": base64(&format!("team/{caller}-{what}")), "session": session});
     let held =
         |what: &str| json!({"sequencer": format!("1:exclusive:{session:x}:team/{caller}-{what}")});
-    let (office, service) = (json!({"name": base64("team/office")}), json!({"service": "team"}));
-    let (file, folder) = (json!({"path": "team/file"}), json!({"path": "team"}));
+    let (election_name, service) = (json!({"name": base64("team/office")}), json!({"service": "team"}));
+    let (file, dir) = (json!({"path": "team/file"}), json!({"path": "team"}));
     let instance = json!({"service": "team", "instance": caller, "session": session, "address": "127.0.0.1:1"});
     let report = json!({"service": "team", "instance": caller, "healthy": true});
     let cores =
         json!({"session": session, "attempt": 1, "wait_ms": 1, "needs": {"cores_milli": 1}});
     let foreign = json!({"session": of_root});
     vec![
-        ("/synod/v1/lock/describe", office.clone(), Reads),
+        ("/synod/v1/lock/describe", election_name.clone(), Reads),
         ("/synod/v1/lock/acquire", own("lock"), Writes),
         ("/synod/v1/lock/check", held("lock"), Reads),
         ("/synod/v1/lock/release", held("lock"), Writes),
-        ("/synod/v1/election/observe", office, Reads),
+        ("/synod/v1/election/observe", election_name, Reads),
         ("/synod/v1/election/stand", own("vote"), Writes),
         ("/synod/v1/election/campaign", own("vote"), Writes),
         ("/synod/v1/election/proclaim", held("vote"), Writes),
@@ -98,8 +98,8 @@ fn synod_rows(caller: &str, session: i64, of_root: i64) -> Vec<Row> {
         ("/synod/v1/election/withdraw", own("vote"), Writes),
         ("/synod/v1/file/set", json!({"path": "team/file", "parents": true}), Writes),
         ("/synod/v1/file/get", file.clone(), Reads),
-        ("/synod/v1/file/list", folder.clone(), Reads),
-        ("/synod/v1/file/events", folder, Reads),
+        ("/synod/v1/file/list", dir.clone(), Reads),
+        ("/synod/v1/file/events", dir, Reads),
         ("/synod/v1/file/delete", file, Writes),
         ("/synod/v1/service/register", instance, Writes),
         ("/synod/v1/service/report", report, Writes),
@@ -144,7 +144,11 @@ fn every_gateway_call_has_a_row() {
     let rows = [etcd_rows("root", 1), synod_rows("root", 1, 1)].concat();
     for path in synod_api_etcd::json_paths() {
         let has_row = rows.iter().any(|(row, ..)| *row == path);
-        assert_ne!(has_row, OF_THE_CLUSTER.iter().any(|start| path.starts_with(start)), "{path}");
+        assert_ne!(
+            has_row,
+            CLUSTER_WIDE_CALLS.iter().any(|start| path.starts_with(start)),
+            "{path}"
+        );
     }
 }
 

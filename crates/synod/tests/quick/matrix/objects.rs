@@ -53,7 +53,7 @@ fn pairs(node: &Node) -> [Option<String>; CALLERS.len()] {
 }
 
 /// Sends a request with a key pair and without a certificate.
-fn send(node: &Node, pair: Option<&str>, method: &str, path: &str, more: &[&str]) -> Answer {
+fn send(node: &Node, pair: Option<&str>, method: &str, path: &str, extra: &[&str]) -> Answer {
     let url = format!("{}{path}", node.s3_url);
     let mut args = if method == "HEAD" { vec!["-I"] } else { vec!["-X", method] };
     if let Some(pair) = pair {
@@ -67,7 +67,7 @@ fn send(node: &Node, pair: Option<&str>, method: &str, path: &str, more: &[&str]
         args.extend(["-H", "content-type: application/xml"]);
         args.extend(["-d", "<Delete><Object><Key>object</Key></Object></Delete>"]);
     }
-    args.extend_from_slice(more);
+    args.extend_from_slice(extra);
     args.push(&url);
     node.curl("anonymous", &args)
 }
@@ -92,9 +92,9 @@ fn every_s3_operation_follows_roles() {
         if caller == "owner" {
             assert_eq!(state(), before, "a refused write took effect");
         }
-        for (operations, more) in &groups {
+        for (operations, extra) in &groups {
             for (method, path) in operations {
-                let answer = send(&node, pair.as_deref(), method, path, more);
+                let answer = send(&node, pair.as_deref(), method, path, extra);
                 let allowed = Effect::of_method(method).is_allowed(caller);
                 assert_eq!(!answer.is_refused(), allowed, "{caller} {method} {path}: {answer:?}");
             }

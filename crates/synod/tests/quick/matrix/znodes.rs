@@ -45,11 +45,11 @@ fn rows() -> Vec<(Message, Effect)> {
 }
 
 /// Returns whether the server closes the caller's connection without opening a session.
-fn is_turned_away(node: &Node, caller: &str) -> bool {
+fn is_rejected(node: &Node, caller: &str) -> bool {
     let stream = TcpStream::connect(node.relay(caller)).expect("the relay listens");
     let mut client = Client { stream, session: 0, password: Vec::new() };
     client.send(Message::default().int(0).long(0).int(6_000).long(0).int(16).bytes(&[0; 17]));
-    client.hear().is_none()
+    client.receive().is_none()
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn znodes_follow_roles() {
     let before = root.call(get_data("/team")).1.0;
     for caller in CALLERS {
         if !Effect::AnyUser.is_allowed(caller) {
-            assert!(is_turned_away(&node, caller), "{caller}");
+            assert!(is_rejected(&node, caller), "{caller}");
             continue;
         }
         if caller == "owner" {

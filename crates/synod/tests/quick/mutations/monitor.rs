@@ -25,7 +25,7 @@ fn fuzz_queries_and_scraped_metrics() {
 
 /// Returns a small block's index, and one group of its packed chunks.
 fn block_parts() -> (Vec<u8>, Vec<u8>) {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let range = 1_000;
     let limits = synod_tsdb::Limits { block_range: range, ..synod_tsdb::Limits::default() };
     let mut head = synod_tsdb::Head::new(limits);
@@ -42,7 +42,7 @@ fn block_parts() -> (Vec<u8>, Vec<u8>) {
     put(0, 2_900);
     let files = Arc::new(synod_tsdb::OsFileSystem);
     let blocks = synod_tsdb::BlockSet::open(dir.path(), files, 1, Box::new(|_| {}));
-    let blocks = blocks.expect("a folder");
+    let blocks = blocks.expect("a directory");
     blocks.cut(&std::sync::RwLock::new(head), 1).expect("space").expect("a block");
     let index = std::fs::read(blocks.all()[0].dir().join("index")).expect("an index");
     let limits = synod_tsdb::Limits { pack_after: 1, ..limits };
@@ -258,10 +258,10 @@ fn fuzz_series_log_and_chunk_files() {
     // Use fewer mutations, because each opens a log with threads and files.
     run_some(MUTANTS / 10, "series_record", &records, entries::series_record);
     let (head, _) = entries::monitored(300);
-    let dir = tempfile::tempdir().expect("a folder");
-    let mut spill = synod_tsdb::ChunkSpiller::open(dir.path()).expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut spill = synod_tsdb::ChunkSpiller::open(dir.path()).expect("a directory");
     assert!(spill.run(&std::sync::RwLock::new(head)).expect("space") > 0, "chunks are full");
-    let file = std::fs::read_dir(dir.path()).expect("a folder").next().expect("a file");
+    let file = std::fs::read_dir(dir.path()).expect("a directory").next().expect("a file");
     let file = std::fs::read(file.expect("a file").path()).expect("it can be read");
     run_some(MUTANTS / 40, "chunk_file", &[file], entries::chunk_file);
 }
