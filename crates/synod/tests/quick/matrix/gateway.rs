@@ -78,7 +78,8 @@ fn synod_rows(caller: &str, session: i64, of_root: i64) -> Vec<Row> {
         |what: &str| json!({"name": base64(&format!("team/{caller}-{what}")), "session": session});
     let held =
         |what: &str| json!({"sequencer": format!("1:exclusive:{session:x}:team/{caller}-{what}")});
-    let (election_name, service) = (json!({"name": base64("team/office")}), json!({"service": "team"}));
+    let (election_name, service) =
+        (json!({"name": base64("team/office")}), json!({"service": "team"}));
     let (file, dir) = (json!({"path": "team/file"}), json!({"path": "team"}));
     let instance = json!({"service": "team", "instance": caller, "session": session, "address": "127.0.0.1:1"});
     let report = json!({"service": "team", "instance": caller, "healthy": true});
