@@ -23,6 +23,7 @@ pub(crate) struct Endpoints {
     current: AtomicUsize,
     /// Whether each endpoint has ever responded.
     responded: Vec<AtomicBool>,
+    pub access: Access,
 }
 
 impl Endpoints {
@@ -49,7 +50,8 @@ impl Endpoints {
             return Err(Error::BadEndpoint("no endpoint is given".into()));
         }
         let responded = names.iter().map(|_| AtomicBool::new(false)).collect();
-        Ok(Endpoints { channels, names, current: AtomicUsize::new(0), responded })
+        let (current, access) = (AtomicUsize::new(0), access.clone());
+        Ok(Endpoints { channels, names, current, responded, access })
     }
 
     /// Returns the endpoint as configured.

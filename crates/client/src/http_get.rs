@@ -1,11 +1,38 @@
 //! Minimal HTTP/1.1 client for a node's HTTP endpoints.
 
-use crate::{Access, WENT_AWAY, address_of};
+use crate::{Access, Client, WENT_AWAY, address_of};
 use std::io::{Error, Result};
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// An HTTP response: status, head and body.
 pub type Page = (u16, String, Vec<u8>);
+
+/// The time that [`Client::fetch`] gives each endpoint.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Client {
+    /// Returns the body of a node's HTTP page. Tries each endpoint until one responds with status
+    /// 200, and otherwise returns the last failure.
+    pub async fn fetch(&self, path: &str) -> Result<Vec<u8>> {
+        let (first, count) = (self.endpoints.current().0, self.endpoints.count());
+        let mut failure = String::new();
+        for number in (first..count).chain(0..first) {
+            let url = self.endpoints.name(number);
+            let request = self.endpoints.access.get(url, path);
+            let reason = match tokio::time::timeout(FETCH_TIMEOUT, request).await {
+                Ok(Ok((200, _, body))) => return Ok(body),
+                Ok(Ok((status, _, body))) => {
+                    format!("status {status}: {}", String::from_utf8_lossy(&body).trim())
+                }
+                Ok(Err(e)) => e.to_string(),
+                Err(_) => "timed out".to_owned(),
+            };
+            failure = format!("{}{path}: {reason}", address_of(url));
+        }
+        Err(Error::other(failure))
+    }
+}
 
 impl Access {
     /// Sends a GET request to a node.

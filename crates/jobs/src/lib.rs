@@ -29,6 +29,7 @@ mod node;
 mod node_records;
 mod scheduler;
 
+pub use agent::directory::RELAY_SECRET_PATH;
 pub use agent::machine_settings::MachineSettings;
 pub use agent::task_usage::{TaskResources, TaskSample, TaskUsage};
 #[doc(hidden)]

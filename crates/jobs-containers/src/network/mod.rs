@@ -50,6 +50,8 @@ const REDIRECT_PORT: u16 = 1;
 const CONNECTIONS_MAX: u32 = 8_192;
 /// The limit on open files that the relay asks for, and that the container inherits.
 const OPEN_FILES: u64 = 65_536;
+/// The file in the bundle that holds the relay's key after a rotation.
+const KEY_FILE: &str = "relay-key";
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time connections get to deliver their last bytes after the container has ended.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,7 +61,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct NetworkSpec {
     /// The container's bundle directory.
     pub dir: PathBuf,
-    /// The secret that other relays must present.
+    /// The key that other relays must present, until [`NetworkSpec::replace_key`] is called.
     pub key: String,
     /// The address at which other relays connect, if the container is a service.
     pub relay: Option<SocketAddr>,
@@ -72,6 +74,18 @@ impl NetworkSpec {
     pub fn new(dir: &Path) -> io::Result<NetworkSpec> {
         let key = NetworkSpec::random_key()?;
         Ok(NetworkSpec { dir: dir.to_owned(), key, relay: None, published: Vec::new() })
+    }
+
+    /// Returns the key that other relays must present now.
+    pub fn current_key(&self) -> String {
+        std::fs::read_to_string(self.dir.join(KEY_FILE)).unwrap_or_else(|_| self.key.clone())
+    }
+
+    /// Makes the running relay demand `key` of new connections.
+    pub fn replace_key(&self, key: &str) -> io::Result<()> {
+        let temporary = self.dir.join(KEY_FILE).with_extension("new");
+        std::fs::write(&temporary, key)?;
+        std::fs::rename(temporary, self.dir.join(KEY_FILE))
     }
 
     /// Returns 128 random bits in hexadecimal.

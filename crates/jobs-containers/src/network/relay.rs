@@ -139,7 +139,8 @@ impl Relay {
             Source::Container => self.connect_to_service(client).await?,
             Source::Published(port) => self.connect_to_container(port).await?,
             Source::Relay => {
-                let port = timeout(CONNECT_TIMEOUT, read_request(client, &self.spec.key)).await??;
+                let key = self.spec.current_key();
+                let port = timeout(CONNECT_TIMEOUT, read_request(client, &key)).await??;
                 if port == 0 {
                     return client.write_u8(CONNECTED).await;
                 }

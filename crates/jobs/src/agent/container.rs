@@ -1,7 +1,7 @@
 //! Tasks that run in container images.
 
 use crate::agent::cgroups::{Cgroup, Enforcement, ParentCgroup};
-use crate::agent::directory::{Directory, relay_secret};
+use crate::agent::directory::Directory;
 use crate::agent::isolated::IsolatedTask;
 use crate::agent::shim::{LaunchSpec, WORK_DIR};
 use crate::agent::task_runner::{AgentContext, TaskCommand};
@@ -167,16 +167,15 @@ impl Container {
         let volumes: Vec<_> = mounts.map(|(dir, v)| (dir.join(DATA_DIR), v.path.clone())).collect();
         let mut isolated = None;
         if let Some(isolation) = &job.isolation {
-            let (node, secret) = (&shared.settings.address, relay_secret(&shared.client).await?);
-            let image = &files.config;
-            isolated =
-                Some(IsolatedTask::new(job, isolation, image, &dir, node, &secret, &mut env));
+            let peers = containers.directory.peers(&shared.client, &isolation.application).await?;
+            let (node, image) = (&shared.settings.address, &files.config);
+            let task = IsolatedTask::new(job, isolation, image, &dir, node, &peers.secret, &mut env);
+            isolated = Some((task.map_err(|e| e.to_string())?, peers.services));
         }
-        let isolated = isolated.transpose().map_err(|e| e.to_string())?;
         let task = ContainerTask {
             name: &name,
             bundle_dir: &dir,
-            hostname: isolated.as_ref().map(|isolated| isolated.hostname.as_str()),
+            hostname: isolated.as_ref().map(|(isolated, _)| isolated.hostname.as_str()),
             command: &job.command,
             user: job.user.as_deref(),
             volumes: &volumes,
@@ -184,9 +183,8 @@ impl Container {
             cgroup: &cgroup.path(),
         };
         let (start, env) = containers.runtime.prepare(&files, &task).map_err(failed)?;
-        if let Some((isolated, isolation)) = isolated.zip(job.isolation.as_ref()) {
-            let services = containers.directory.services(&shared.client, &isolation.application);
-            let saved = isolated.save(&isolation.names, &services.await?);
+        if let Some(((isolated, services), isolation)) = isolated.zip(job.isolation.as_ref()) {
+            let saved = isolated.save(&isolation.names, &services);
             saved.map_err(|e| format!("{}: {e}", dir.display()))?;
             spec.network = Some(Box::new(isolated.network));
         }

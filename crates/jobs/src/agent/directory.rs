@@ -1,16 +1,17 @@
-//! Follows the services of all applications, and keeps each isolated container's names current.
+//! Follows the services of all applications, and keeps each isolated container's names and keys
+//! current.
 
+use crate::agent::isolated::IsolatedTask;
 use crate::model::applications::{Applications, applications};
-use crate::model::keys::RELAY_SECRET;
-use crate::model::records::{decode, encode};
+use crate::model::records::decode;
 use crate::{Job, JobRecord};
 use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use synod_client::{Change, Client, Condition, InstanceRecord, Mirror};
-use synod_jobs_containers::{NameTable, NetworkSpec, Services};
-use synod_kv_coordination::{JOB_RECORDS, SERVICES, instance_key};
+use synod_client::{Client, InstanceRecord, Mirror};
+use synod_jobs_containers::Services;
+use synod_kv_coordination::{JOB_RECORDS, JOBS, SERVICES, instance_key};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -19,8 +20,21 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The time a new container waits for the node's first list of services.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The latest list of services, or `None` until it was first read.
-type Updates = watch::Receiver<Option<Applications>>;
+/// How often the relay secret is fetched. Relays retry for longer, so a rotation fails no call.
+const SECRET_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The page at which nodes serve the secret from which the keys of relays are derived.
+pub const RELAY_SECRET_PATH: &str = "/synod/job/relay-secret";
+
+/// The latest relay secret and list of services, or `None` until both were first read.
+type Updates = watch::Receiver<Option<(String, Applications)>>;
+
+/// What a container needs in order to call the services of its application, and to be called.
+#[derive(PartialEq, Eq)]
+pub(crate) struct Peers {
+    pub secret: String,
+    pub services: Services,
+}
 
 /// A node's view of the applications. It follows the cluster from its first use, so a node without
 /// isolated containers pays nothing.
@@ -43,13 +57,16 @@ impl Directory {
         self.0.get_or_init(start).clone()
     }
 
-    /// Returns an application's services.
-    pub async fn services(&self, client: &Client, application: &str) -> Result<Services, String> {
+    /// Returns an application's services and the relay secret.
+    pub async fn peers(&self, client: &Client, application: &str) -> Result<Peers, String> {
         let mut updates = self.subscribe(client);
         let loaded = async { updates.wait_for(Option::is_some).await.is_ok() };
         let _ = tokio::time::timeout(LOAD_TIMEOUT, loaded).await;
-        services_of(&mut updates, application).ok_or_else(|| {
-            format!("this node cannot list the application's services; it must read {SERVICES}")
+        peers_of(&mut updates, application).ok_or_else(|| {
+            format!(
+                "this node cannot list the application's services; it must read {SERVICES}, and \
+                 write {JOBS}"
+            )
         })
     }
 
@@ -61,40 +78,42 @@ impl Directory {
     }
 }
 
-/// Returns the cluster's relay secret, and creates it on first use.
-pub(crate) async fn relay_secret(client: &Client) -> Result<String, String> {
-    let failed = |e: synod_client::Error| format!("{RELAY_SECRET}: {e}");
-    let mut value = client.get(RELAY_SECRET).await.map_err(failed)?;
-    if value.is_none() {
-        let secret = NetworkSpec::random_key().map_err(|e| e.to_string())?;
-        let absent = Condition::Modified(RELAY_SECRET.into(), 0);
-        let put = Change::Put(RELAY_SECRET.into(), encode(&secret), 0);
-        client.write_if(vec![absent], vec![put], None).await.map_err(failed)?;
-        // Another node may have been first.
-        value = client.get(RELAY_SECRET).await.map_err(failed)?;
-    }
-    let secret = value.and_then(|value: Bytes| decode::<String>(&value));
-    secret.ok_or_else(|| format!("{RELAY_SECRET} is invalid"))
+fn peers_of(updates: &mut Updates, application: &str) -> Option<Peers> {
+    let latest = updates.borrow_and_update();
+    let (secret, all) = latest.as_ref()?;
+    Some(Peers { secret: secret.clone(), services: all.get(application).cloned().unwrap_or_default() })
 }
 
-fn services_of(updates: &mut Updates, application: &str) -> Option<Services> {
-    let all = updates.borrow_and_update();
-    all.as_ref().map(|all| all.get(application).cloned().unwrap_or_default())
+/// Polls the relay secret. It is in no key, so a watch cannot follow it.
+async fn poll_secret(client: Client, sender: watch::Sender<Option<String>>) {
+    loop {
+        match client.fetch(RELAY_SECRET_PATH).await {
+            Ok(body) => {
+                let secret = Some(String::from_utf8_lossy(&body).into_owned());
+                if *sender.borrow() != secret {
+                    sender.send_replace(secret);
+                }
+            }
+            Err(e) => tracing::debug!(error = %e, "cannot fetch the relay secret"),
+        }
+        tokio::time::sleep(SECRET_POLL_INTERVAL).await;
+    }
 }
 
 /// Mirrors the jobs and their instances. While the cluster is unreachable, the last list stays.
-async fn follow(client: &Client, sender: &watch::Sender<Option<Applications>>) {
+async fn follow(client: &Client, sender: &watch::Sender<Option<(String, Applications)>>) {
     let (mut records, mut instances) = (client.mirror(JOB_RECORDS), client.mirror(SERVICES));
-    let mut secrets = client.mirror(RELAY_SECRET);
+    let (secret_sender, mut secrets) = watch::channel(None);
+    let mut poller = JoinSet::new();
+    poller.spawn(poll_secret(client.clone(), secret_sender));
     let mut jobs = Vec::new();
     loop {
         let changed = tokio::select! {
             changed = records.changed() => changed.map(|()| jobs = isolated_jobs(&records)),
             changed = instances.changed() => changed,
-            changed = secrets.changed() => changed,
+            Ok(()) = secrets.changed() => Ok(()),
         };
-        let secret = secrets.entries().get(RELAY_SECRET.as_bytes());
-        let secret = secret.and_then(|entry| decode::<String>(&entry.value));
+        let secret = secrets.borrow().clone();
         if let Err(e) = changed {
             tracing::debug!(error = %e, "cannot follow the services of applications");
             tokio::time::sleep(RETRY_DELAY).await;
@@ -102,9 +121,10 @@ async fn follow(client: &Client, sender: &watch::Sender<Option<Applications>>) {
             && records.revision() > 0
             && instances.revision() > 0
         {
-            let all = Some(applications(&jobs, &secret, |job| instances_of(&instances, job)));
-            if *sender.borrow() != all {
-                sender.send_replace(all);
+            let all = applications(&jobs, &secret, |job| instances_of(&instances, job));
+            let latest = Some((secret, all));
+            if *sender.borrow() != latest {
+                sender.send_replace(latest);
             }
         }
     }
@@ -126,19 +146,18 @@ fn instances_of(instances: &Mirror, job: &str) -> Vec<InstanceRecord> {
 async fn publish(mut updates: Updates, application: String, bundle: PathBuf) {
     let (mut written, mut has_warned) = (None, false);
     loop {
-        let services = services_of(&mut updates, &application);
-        if let Some(new) = services.as_ref().filter(|_| services != written) {
-            let table = NameTable::load(&bundle);
-            if let Err(e) = table.and_then(|table| table.updated(new).save(&bundle)) {
-                if !std::mem::replace(&mut has_warned, true) {
-                    let file = bundle.display();
-                    tracing::warn!(%file, error = %e, "cannot update a container's service names");
-                }
-                tokio::time::sleep(RETRY_DELAY).await;
-                continue;
+        let peers = peers_of(&mut updates, &application);
+        if let Some(new) = peers.as_ref().filter(|_| peers != written)
+            && let Err(e) = IsolatedTask::update(&bundle, &new.secret, &new.services)
+        {
+            if !std::mem::replace(&mut has_warned, true) {
+                let file = bundle.display();
+                tracing::warn!(%file, error = %e, "cannot update a container's service names");
             }
+            tokio::time::sleep(RETRY_DELAY).await;
+            continue;
         }
-        (written, has_warned) = (services, false);
+        (written, has_warned) = (peers, false);
         if updates.changed().await.is_err() {
             return;
         }

@@ -82,6 +82,21 @@ impl IsolatedTask {
         std::fs::write(bundle.join(SETTINGS_FILE), encode(self))
     }
 
+    fn load(bundle: &Path) -> io::Result<IsolatedTask> {
+        let settings = std::fs::read(bundle.join(SETTINGS_FILE))?;
+        decode(&settings).ok_or_else(|| io::Error::other(format!("{SETTINGS_FILE} is invalid")))
+    }
+
+    /// Updates the relay's key and the service names of the running container in `bundle`.
+    pub fn update(bundle: &Path, secret: &str, services: &Services) -> io::Result<()> {
+        let task = IsolatedTask::load(bundle)?;
+        let key = NetworkSpec::derive_key(secret, &task.relay_id);
+        if key != task.network.current_key() {
+            task.network.replace_key(&key)?;
+        }
+        NameTable::load(bundle)?.updated(services).save(bundle)
+    }
+
     /// Runs one health check.
     async fn check_once(
         &self,
@@ -89,7 +104,7 @@ impl IsolatedTask {
         runtime: &ContainerRuntime,
         name: &str,
     ) -> Result<(), String> {
-        let NetworkSpec { dir, key, relay, published } = &self.network;
+        let NetworkSpec { dir, relay, published, .. } = &self.network;
         let limit = Duration::from_millis(check.timeout_ms);
         if !ContainerRuntime::pid_file(dir).exists() {
             return Err("the container has not started".into());
@@ -102,7 +117,7 @@ impl IsolatedTask {
         if address.ip().is_unspecified() {
             address.set_ip(Ipv4Addr::LOCALHOST.into());
         }
-        let endpoint = Endpoint { address: address.to_string(), key: key.clone() };
+        let endpoint = Endpoint { address: address.to_string(), key: self.network.current_key() };
         let mut ports: Vec<u16> = published.iter().map(|(_, target)| *target).collect();
         if ports.is_empty() {
             ports.push(0);
@@ -146,8 +161,7 @@ impl IsolatedInstance {
         run_dir: &Path,
         is_healthy: bool,
     ) -> Option<IsolatedInstance> {
-        let settings = std::fs::read(bundle_dir(run_dir).join(SETTINGS_FILE)).ok()?;
-        let task: IsolatedTask = decode(&settings)?;
+        let task = IsolatedTask::load(&bundle_dir(run_dir)).ok()?;
         let tags = vec![relay_tag(task.network.relay?.port(), &task.relay_id)];
         let Some(check) = task.check.clone() else {
             return Some(IsolatedInstance { tags, verdicts: None });

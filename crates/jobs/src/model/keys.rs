@@ -13,9 +13,6 @@ pub const PLACEMENT_FENCE: &str = "synod/job/turn";
 /// The latest results of the autoscaling queries.
 pub const QUERY_RESULTS: &str = "synod/job/measured";
 
-/// The secret from which the keys of containers' relays are derived.
-pub(crate) const RELAY_SECRET: &str = "synod/job/relay-secret";
-
 const OFFERS: &str = "synod/job/offer/";
 const NODES: &str = "synod/job/node/";
 const JOBS: &str = synod_kv_coordination::JOB_RECORDS;

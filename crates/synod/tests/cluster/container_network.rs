@@ -3,7 +3,7 @@
 
 use crate::common::http::try_http;
 use crate::common::shell::{run, text, until};
-use crate::common::{Cluster, block_on};
+use crate::common::{etcdctl, Cluster, block_on};
 use crate::objects::url;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
@@ -221,6 +221,19 @@ pub fn in_own_network(test: impl FnOnce() + Send + 'static) {
     test.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
 }
 
+/// Enabling users creates the secret from which the relays' is derived. Waits until the six
+/// containers have new keys.
+fn replace_relay_secret(cluster: &Cluster) {
+    for line in ["user add root:root", "auth enable", "auth disable --user root:root"] {
+        succeed(Command::new(etcdctl()).args(line.split(' ')).args(["--endpoints", &cluster.endpoint(0)]));
+    }
+    until("the relays have new keys", || {
+        let mut find = Command::new("find");
+        let found = find.arg(cluster.dir()).args(["-name", "relay-key"]).output().expect("find runs");
+        text(&found.stdout).lines().count() == 6
+    });
+}
+
 fn run_applications(mut cluster: Cluster) {
     let at = cluster.endpoints();
     let (outside, requests) = serve_outside();
@@ -265,6 +278,8 @@ fn run_applications(mut cluster: Cluster) {
     deploy(&cluster, &service("shop", "cache", "plain", "n0"));
     wait_for_page(&web, "/cgi-bin/hosts", " cache\n");
     wait_for_page(&web, "/cgi-bin/get?cache:80", "shop-cache-0 ");
+    replace_relay_secret(&cluster);
+    wait_for_page(&web, "/cgi-bin/get?db:5432", "shop-db-0 ");
     assert_eq!(page(&web, "/"), identity, "the container was restarted");
 
     // The stop signal reaches process 1, which still has its network.

@@ -75,6 +75,13 @@ impl SealedNode {
         key_pair(&self.admin("object key --output json"))
     }
 
+    fn relay_secret(&self) -> String {
+        let url = format!("{}/synod/job/relay-secret", self.url);
+        let secret = self.fetch(&["--cert", "root.pem", "--key", "root.key", &url]);
+        assert_eq!(secret.len(), 43, "{secret}");
+        secret
+    }
+
     fn accepts_pair(&self, pair: &str) -> bool {
         let (url, header) = (format!("{}/", self.s3_url), "x-amz-content-sha256: UNSIGNED-PAYLOAD");
         self.fetch(&["--aws-sigv4", "aws:amz:us-east-1:s3", "-u", pair, "-H", header, &url])
@@ -130,7 +137,10 @@ fn plant_and_scan(site: &Site) -> (String, String) {
     assert_eq!(old_pair, format!("ME:{S3_KEY}"));
     assert!(node.accepts_pair(&old_pair) && node.accepts_token(&old_token));
 
+    let old_relay = node.relay_secret();
     node.admin("secrets rotate");
+    let relay = node.relay_secret();
+    assert_ne!(relay, old_relay);
     let (pair, token) = (node.pair(), node.token());
     assert!(!node.accepts_pair(&old_pair) && !node.accepts_token(&old_token));
     assert!(node.accepts_pair(&pair) && node.accepts_token(&token));
@@ -141,7 +151,7 @@ fn plant_and_scan(site: &Site) -> (String, String) {
     assert_eq!(node.admin("del synod/k --prefix"), "2 deleted");
     assert_eq!(node.admin("secrets status"), "sealed");
 
-    let secrets = [S3_KEY, FIRST, SECOND, pair.split_once(':').expect("a pair").1];
+    let secrets = [S3_KEY, FIRST, SECOND, pair.split_once(':').expect("a pair").1, &relay, &old_relay];
     let range = node.gateway("kv/range", &json!({"key": "AA==", "range_end": "AA=="}), "60");
     assert_sealed("a range", range.as_bytes(), &secrets);
     let history = json!({"key": "AA==", "range_end": "AA==", "start_revision": 1, "prev_kv": true});

@@ -1,0 +1,42 @@
+//! Serves the secret from which agents derive the keys of isolated containers' relays.
+//!
+//! It is derived from the secret that signs tokens, so it is stored nowhere, and it is sealed and
+//! rotated with that one. Whoever may write jobs gets it, since they can already run a container in
+//! any application.
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use http::StatusCode;
+use ring::hmac;
+use synod_http::{Caller, Request, Router, respond};
+use synod_jobs::RELAY_SECRET_PATH;
+use synod_kv_coordination::{JOBS, RequiredAccess};
+use synod_kv_services::Keyspace;
+use synod_kv_state::KeyPermission;
+
+fn permission(request: &Request) -> RequiredAccess {
+    match request.uri().path() {
+        RELAY_SECRET_PATH => RequiredAccess::Api(JOBS, KeyPermission::Write),
+        _ => RequiredAccess::Root,
+    }
+}
+
+async fn current(keyspace: &Keyspace) -> synod_kv_services::Result<String> {
+    // A node that lags would hand out the secret from before a rotation.
+    keyspace.barrier().await?;
+    let signing = keyspace.sealer().signing_secret(&keyspace.users())?;
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &signing), b"container relays");
+    Ok(BASE64_URL_SAFE_NO_PAD.encode(tag))
+}
+
+pub(crate) fn route(router: &mut Router, keyspace: &Keyspace) {
+    let keyspace = keyspace.clone();
+    router.route(RELAY_SECRET_PATH, permission, move |_: Request, _: Caller| {
+        let keyspace = keyspace.clone();
+        async move {
+            match current(&keyspace).await {
+                Ok(secret) => respond(StatusCode::OK, "text/plain", secret),
+                Err(e) => respond(StatusCode::SERVICE_UNAVAILABLE, "text/plain", format!("{e}\n")),
+            }
+        }
+    });
+}
