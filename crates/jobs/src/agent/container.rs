@@ -169,7 +169,8 @@ impl Container {
         if let Some(isolation) = &job.isolation {
             let peers = containers.directory.peers(&shared.client, &isolation.application).await?;
             let (node, image) = (&shared.settings.address, &files.config);
-            let task = IsolatedTask::new(job, isolation, image, &dir, node, &peers.secret, &mut env);
+            let task =
+                IsolatedTask::new(job, isolation, image, &dir, node, &peers.secret, &mut env);
             isolated = Some((task.map_err(|e| e.to_string())?, peers.services));
         }
         let task = ContainerTask {

@@ -81,7 +81,10 @@ impl Directory {
 fn peers_of(updates: &mut Updates, application: &str) -> Option<Peers> {
     let latest = updates.borrow_and_update();
     let (secret, all) = latest.as_ref()?;
-    Some(Peers { secret: secret.clone(), services: all.get(application).cloned().unwrap_or_default() })
+    Some(Peers {
+        secret: secret.clone(),
+        services: all.get(application).cloned().unwrap_or_default(),
+    })
 }
 
 /// Polls the relay secret. It is in no key, so a watch cannot follow it.

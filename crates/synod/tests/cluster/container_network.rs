@@ -3,7 +3,7 @@
 
 use crate::common::http::try_http;
 use crate::common::shell::{run, text, until};
-use crate::common::{etcdctl, Cluster, block_on};
+use crate::common::{Cluster, block_on, etcdctl};
 use crate::objects::url;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
@@ -225,11 +225,16 @@ pub fn in_own_network(test: impl FnOnce() + Send + 'static) {
 /// containers have new keys.
 fn replace_relay_secret(cluster: &Cluster) {
     for line in ["user add root:root", "auth enable", "auth disable --user root:root"] {
-        succeed(Command::new(etcdctl()).args(line.split(' ')).args(["--endpoints", &cluster.endpoint(0)]));
+        succeed(
+            Command::new(etcdctl())
+                .args(line.split(' '))
+                .args(["--endpoints", &cluster.endpoint(0)]),
+        );
     }
     until("the relays have new keys", || {
         let mut find = Command::new("find");
-        let found = find.arg(cluster.dir()).args(["-name", "relay-key"]).output().expect("find runs");
+        let found =
+            find.arg(cluster.dir()).args(["-name", "relay-key"]).output().expect("find runs");
         text(&found.stdout).lines().count() == 6
     });
 }

@@ -151,7 +151,8 @@ fn plant_and_scan(site: &Site) -> (String, String) {
     assert_eq!(node.admin("del synod/k --prefix"), "2 deleted");
     assert_eq!(node.admin("secrets status"), "sealed");
 
-    let secrets = [S3_KEY, FIRST, SECOND, pair.split_once(':').expect("a pair").1, &relay, &old_relay];
+    let secrets =
+        [S3_KEY, FIRST, SECOND, pair.split_once(':').expect("a pair").1, &relay, &old_relay];
     let range = node.gateway("kv/range", &json!({"key": "AA==", "range_end": "AA=="}), "60");
     assert_sealed("a range", range.as_bytes(), &secrets);
     let history = json!({"key": "AA==", "range_end": "AA==", "start_revision": 1, "prev_kv": true});
