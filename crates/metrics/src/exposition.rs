@@ -69,7 +69,7 @@ impl MetricsPage {
 
     fn write_header(&mut self, name: &str) {
         let family = self.families.iter().find(|f| f.name == name);
-        debug_assert!(family.is_some(), "{name} is not in the table of families");
+        debug_assert!(family.is_some(), "{name} is not a declared metric family");
         let Some(f) = family else { return };
         // OpenMetrics omits `_total` from the name of a counter family.
         let name = match self.format {

@@ -6,7 +6,7 @@
 //!
 //! **Must not know**: what the settings mean.
 
-#![allow(missing_docs, reason = "Prometheus's manual has the fields")]
+#![allow(missing_docs, reason = "see Prometheus's documentation for the valid fields")]
 
 use serde::de::{Deserialize, DeserializeOwned, Deserializer, IgnoredAny};
 use std::collections::BTreeMap;

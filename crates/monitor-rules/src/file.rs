@@ -301,7 +301,7 @@ impl Validator {
             Ok(node) if matches!(node.kind(), ValueType::Scalar | ValueType::Vector) => Some(node),
             Ok(node) => {
                 let kind = node.kind().name();
-                let reason = format!("an expression of type {kind} has no value at a moment");
+                let reason = format!("an expression of type {kind} cannot be used in a rule");
                 self.fail(Some(place(&text)), reason);
                 None
             }

@@ -32,7 +32,9 @@ pub fn yaml<T: DeserializeOwned>(text: &str) -> Result<T, FileError> {
         let indent = &line[..line.len() - line.trim_start().len()];
         let message = match hidden_mistake(line) {
             Some(message) => message.to_owned(),
-            None if indent.contains('\t') => "a tab indents this line: YAML takes spaces".into(),
+            None if indent.contains('\t') => {
+                "this line is indented with a tab: YAML requires spaces".into()
+            }
             None => describe_error(&e),
         };
         fail(position, message)
@@ -62,34 +64,35 @@ pub fn hidden_mistake(line: &str) -> Option<&'static str> {
     let before_texts = line.split(['"', '\'']).next().unwrap_or_default();
     if before_texts.contains('\u{a0}') {
         return Some(
-            "a no-break space stands in this line, as in text from a web page: use a plain one",
+            "this line contains a no-break space, often copied from a web page: use a plain space",
         );
     }
-    line.starts_with("```").then_some("``` does not belong to the file: take this line away")
+    line.starts_with("```").then_some("``` is not YAML: remove this line")
 }
 
 fn describe_error(e: &Error) -> String {
     match e.without_snippet() {
         Error::AliasError { error, .. } => describe_error(error),
-        Error::DuplicateMappingKey { key: Some(key), .. } => format!("{key:?} stands there twice"),
+        Error::DuplicateMappingKey { key: Some(key), .. } => format!("{key:?} is duplicated"),
         Error::InvalidScalar { ty: wanted, .. } | Error::Unexpected { expected: wanted, .. } => {
             format!("{} is expected here", describe_type(wanted))
         }
         Error::SerdeUnknownField { field, expected, .. } => {
-            let told =
+            let reported =
                 format!("unknown field `{field}`, expected one of `{}`", expected.join("`, `"));
-            explain_serde_error(&told).unwrap_or(told)
+            explain_serde_error(&reported).unwrap_or(reported)
         }
-        Error::NullIntoString { .. } => "a text is expected here, not nothing".into(),
-        Error::UnknownAnchor { .. } => "nothing before has the name behind this *".into(),
+        Error::NullIntoString { .. } => "expected a string, got null".into(),
+        Error::UnknownAnchor { .. } => "this alias refers to an undefined anchor".into(),
         Error::Budget { .. } => "the file is nested too deeply, or has too many parts".into(),
         e => {
-            let told = e.to_string();
-            let told = told.lines().next().unwrap_or_default();
+            let reported = e.to_string();
+            let reported = reported.lines().next().unwrap_or_default();
             // The position is already printed as a prefix.
-            let told = told.rfind(" at line ").map_or(told, |at| &told[..at]);
-            explain_serde_error(told).unwrap_or_else(|| {
-                "this cannot be read: look at the indentation, quotes and brackets here".into()
+            let reported = reported.rfind(" at line ").map_or(reported, |at| &reported[..at]);
+            explain_serde_error(reported).unwrap_or_else(|| {
+                "this cannot be read as YAML: check the indentation, quotes and brackets here"
+                    .into()
             })
         }
     }
@@ -98,14 +101,14 @@ fn describe_error(e: &Error) -> String {
 /// Returns a YAML file's first document, which is all that Prometheus reads. Many files end with
 /// `---`.
 pub fn first_document(text: &str) -> &str {
-    let (mut at, mut begun) = (0, false);
+    let (mut at, mut started) = (0, false);
     for line in text.split_inclusive('\n') {
         let plain = line.trim_end();
-        if begun && (plain == "---" || plain == "..." || plain.starts_with("--- ")) {
+        if started && (plain == "---" || plain == "..." || plain.starts_with("--- ")) {
             return &text[..at];
         }
         let inner = plain.trim_start();
-        begun |= !inner.is_empty() && !inner.starts_with(['#', '%']) && plain != "---";
+        started |= !inner.is_empty() && !inner.starts_with(['#', '%']) && plain != "---";
         at += line.len();
     }
     text
@@ -129,17 +132,17 @@ mod tests {
     fn yaml_errors_are_readable_and_omit_values() {
         for (text, wanted) in [
             ("nmae: hush\n", "1:1: \"nmae\" is not known here: is \"name\" meant?"),
-            ("name: a\nname: hush\n", "2:1: \"name\" stands there twice"),
+            ("name: a\nname: hush\n", "2:1: \"name\" is duplicated"),
             ("count: hush\n", "1:8: a whole number, 0 or more, is expected here"),
             ("list: hush\n", "1:7: a list is expected here"),
             ("inner: hush\n", "1:8: a section is expected here"),
             ("name: [hush]\n", "1:7: a text is expected here"),
-            ("name: *hush\n", "1:7: nothing before has the name behind this *"),
-            ("name: 'hush\n", "this cannot be read: look at"),
-            ("name: a: hush\n", "this cannot be read: look at"),
-            ("inner:\n\tname: hush\n", "a tab indents this line"),
-            ("name:\u{a0}hush\n", "a no-break space stands in this line"),
-            ("```yaml\nname: hush\n```\n", "``` does not belong to the file"),
+            ("name: *hush\n", "1:7: this alias refers to an undefined anchor"),
+            ("name: 'hush\n", "this cannot be read as YAML: check"),
+            ("name: a: hush\n", "this cannot be read as YAML: check"),
+            ("inner:\n\tname: hush\n", "indented with a tab"),
+            ("name:\u{a0}hush\n", "contains a no-break space"),
+            ("```yaml\nname: hush\n```\n", "``` is not YAML"),
         ] {
             let reason = yaml::<Sample>(text).expect_err(text).to_string();
             assert!(reason.contains(wanted) && !reason.contains("hush"), "{text}: {reason}");

@@ -15,7 +15,7 @@ fn promtool() -> Command {
 }
 
 /// Runs promtool and returns whether it succeeded, and its output.
-fn says(dir: &Path, args: &[&str]) -> (bool, String) {
+fn argument(dir: &Path, args: &[&str]) -> (bool, String) {
     let out = promtool().args(args).current_dir(dir).output().expect("promtool runs");
     let text = [out.stdout, out.stderr].concat();
     (out.status.success(), String::from_utf8_lossy(&text).into_owned())
@@ -140,14 +140,15 @@ fn rule_files() -> Vec<String> {
 
 #[test]
 fn rule_file_validation_matches_promtool() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (mut right, mut differ) = (0, Vec::new());
     for text in rule_files() {
         std::fs::write(dir.path().join("rules.yml"), &text).expect("the rules");
-        let (theirs, says) = says(dir.path(), &["check", "rules", "--lint=none", "rules.yml"]);
+        let (theirs, argument) =
+            argument(dir.path(), &["check", "rules", "--lint=none", "rules.yml"]);
         let ours = RuleFile::parse(&text);
         if ours.is_ok() != theirs {
-            differ.push(format!("{text}\n{:?}\npromtool: {says}", ours.err()));
+            differ.push(format!("{text}\n{:?}\npromtool: {argument}", ours.err()));
         }
         right += usize::from(theirs);
     }
@@ -158,7 +159,7 @@ fn rule_file_validation_matches_promtool() {
 /// Covers files that 3.x accepts and 2.42 rejects.
 #[test]
 fn rule_syntax_newer_than_promtool_is_accepted() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let newer = [
         rule("{record: 'a b', expr: up}"),
         rule("{record: a, expr: up, labels: {b-c: x}}"),
@@ -172,13 +173,13 @@ fn rule_syntax_newer_than_promtool_is_accepted() {
     ];
     for text in newer {
         std::fs::write(dir.path().join("rules.yml"), &text).expect("the rules");
-        let (theirs, _) = says(dir.path(), &["check", "rules", "--lint=none", "rules.yml"]);
+        let (theirs, _) = argument(dir.path(), &["check", "rules", "--lint=none", "rules.yml"]);
         assert!(!theirs && RuleFile::parse(&text).is_ok(), "{text}");
     }
     // The reverse case: 2.42 accepts this rule, but every evaluation fails.
     let text = rule("{record: a, expr: 'up[5m]'}");
     std::fs::write(dir.path().join("rules.yml"), &text).expect("the rules");
-    assert!(says(dir.path(), &["check", "rules", "rules.yml"]).0);
+    assert!(argument(dir.path(), &["check", "rules", "rules.yml"]).0);
     assert!(RuleFile::parse(&text).is_err());
 }
 
@@ -262,7 +263,7 @@ const TEMPLATES: [&str; 62] = [
 
 #[test]
 fn template_output_matches_promtool() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let labels = Labels::new([("__name__", "x"), ("job", "b")]);
     let external = Labels::new([("region", "eu")]);
     let context = TemplateContext {
@@ -296,8 +297,8 @@ fn template_output_matches_promtool() {
     );
     std::fs::write(dir.path().join("rules.yml"), &rules).expect("the rules");
     std::fs::write(dir.path().join("tests.yml"), &tests).expect("the tests");
-    let (theirs, says) = says(dir.path(), &["test", "rules", "tests.yml"]);
-    assert!(theirs, "{says}");
+    let (theirs, argument) = argument(dir.path(), &["test", "rules", "tests.yml"]);
+    assert!(theirs, "{argument}");
     // Our own runner passes the same file.
     assert_eq!(failures(&tests, &rules), Ok(Vec::new()));
 }
@@ -354,7 +355,7 @@ const TESTS: [&str; 26] = [
 
 #[test]
 fn unit_test_results_match_promtool() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     std::fs::write(dir.path().join("rules.yml"), RULES).expect("the rules");
     let (mut passed, mut failed, mut differ) = (0, 0, Vec::new());
     for test in TESTS {
@@ -366,10 +367,10 @@ fn unit_test_results_match_promtool() {
              - {{series: gone, values: '3x2 stale _x5 5'}}\n  {test}\n"
         );
         std::fs::write(dir.path().join("tests.yml"), &text).expect("the tests");
-        let (theirs, says) = says(dir.path(), &["test", "rules", "tests.yml"]);
+        let (theirs, argument) = argument(dir.path(), &["test", "rules", "tests.yml"]);
         let ours = failures(&text, RULES).expect("files");
         if ours.is_empty() != theirs {
-            differ.push(format!("{test}\n{}\npromtool: {says}", ours.join("\n")));
+            differ.push(format!("{test}\n{}\npromtool: {argument}", ours.join("\n")));
         }
         *(if theirs { &mut passed } else { &mut failed }) += 1;
     }

@@ -25,7 +25,7 @@ pub(crate) fn decode_body(headers: &HeaderMap, body: &Bytes, max: u64) -> Result
         _ => {
             let encoding = String::from_utf8_lossy(encoding);
             let reason =
-                format!("a body encoded as {encoding:?} is not read: use gzip, snappy or none");
+                format!("unsupported content encoding {encoding:?}: use gzip, snappy or none");
             Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, reason))
         }
     }
@@ -35,22 +35,21 @@ fn read_limited(decoder: impl Read, encoding: &str, max: u64) -> Result<Bytes, B
     let mut body = Vec::new();
     let read = decoder.take(max.saturating_add(1)).read_to_end(&mut body);
     read.map_err(|e| {
-        (StatusCode::BAD_REQUEST, format!("the body says that it is encoded as {encoding}: {e}"))
+        (StatusCode::BAD_REQUEST, format!("cannot decode the body as {encoding}: {e}"))
     })?;
-    match body.len() as u64 > max {
-        true => Err(too_large(max)),
-        false => Ok(body.into()),
-    }
+    if body.len() as u64 > max { Err(too_large(max)) } else { Ok(body.into()) }
 }
 
 fn too_large(max: u64) -> BodyError {
-    let reason = format!("body size limit exceeded: more than {max} bytes when it is decoded");
+    let reason = format!("body size limit exceeded: more than {max} bytes after decompression");
     (StatusCode::PAYLOAD_TOO_LARGE, reason)
 }
 
 /// Decompresses a protobuf message in Snappy block format, as used by remote-write and remote-read.
 pub(crate) fn decode_snappy(body: &[u8]) -> Result<Vec<u8>, BodyError> {
-    let bad = |e: snap::Error| (StatusCode::BAD_REQUEST, format!("the body is no snappy: {e}"));
+    let bad = |e: snap::Error| {
+        (StatusCode::BAD_REQUEST, format!("the body is not valid snappy data: {e}"))
+    };
     if snap::raw::decompress_len(body).map_err(bad)? as u64 > BODY_BYTES_MAX {
         return Err(too_large(BODY_BYTES_MAX));
     }

@@ -10,12 +10,12 @@ use synod_metrics::{Counter, Family, Histogram, MetricsPage, counter, gauge, his
 /// The monitor's metric families, in exposition order.
 pub const METRICS: &[Family] = &[
     gauge("synod_monitor_series", "Series in memory."),
-    gauge("synod_monitor_series_limit", "Series that there may be."),
+    gauge("synod_monitor_series_limit", "Maximum number of series in memory."),
     gauge("synod_monitor_chunk_bytes", "Bytes of samples in memory."),
     counter("synod_monitor_samples_total", "Samples taken."),
     counter(
         "synod_monitor_samples_refused_total",
-        "Samples refused: too old, twice, too many series.",
+        "Samples refused because they were too old, duplicates, or over the series limit.",
     ),
     counter(
         "synod_monitor_series_refused_total",
@@ -23,7 +23,7 @@ pub const METRICS: &[Family] = &[
     ),
     counter(
         "synod_monitor_recovery_skipped_samples_total",
-        "Samples of the log that the last start left out: older than what its series had.",
+        "WAL samples skipped at the last startup because they were out of order.",
     ),
     gauge(
         "synod_monitor_disk_reserve_bytes",
@@ -31,52 +31,55 @@ pub const METRICS: &[Family] = &[
     ),
     gauge(
         "synod_monitor_disk_short",
-        "1: less is free, and only what the cluster says of itself is taken; 2: nothing is taken.",
+        "1 if free disk space is below the reserve and only the cluster's own metrics are stored, 2 if nothing is stored.",
     ),
     counter(
         "synod_monitor_disk_refusals_total",
-        "Scrapes and pushes refused since less than the reserve is free.",
+        "Scrapes and pushes refused because free disk space is below the reserve.",
     ),
     gauge("synod_monitor_blocks", "Blocks of series on disk."),
     gauge("synod_monitor_block_bytes", "Bytes of blocks of series on disk."),
     counter(
         "synod_monitor_blocks_cut_short_total",
-        "Blocks dropped for their bytes that the retention would have kept.",
+        "Blocks deleted before their retention time because of the size limit.",
     ),
-    gauge("synod_monitor_blocks_write", "Whether blocks of series are written: 0 after a failure."),
-    gauge("synod_monitor_log_writes", "Whether the series' log is written: 0 after a failure."),
-    gauge("synod_monitor_targets", "Targets, by how their last scrape went."),
-    counter(
-        "synod_monitor_requests_total",
-        "Requests to the monitoring API, by what became of them.",
-    ),
+    gauge("synod_monitor_blocks_write", "1 if series blocks can be written, 0 after a failure."),
+    gauge("synod_monitor_log_writes", "1 if the series WAL can be written, 0 after a failure."),
+    gauge("synod_monitor_targets", "Targets, by the result of their last scrape."),
+    counter("synod_monitor_requests_total", "Requests to the monitoring API, by outcome."),
     histogram("synod_monitor_request_seconds", "Time to answer a request to the monitoring API."),
-    counter("synod_monitor_sent_samples_total", "Samples that a receiver of remote-write took."),
+    counter("synod_monitor_sent_samples_total", "Samples accepted by a remote-write receiver."),
     counter(
         "synod_monitor_send_refused_samples_total",
-        "Samples that a receiver refused for good.",
+        "Samples permanently rejected by a remote-write receiver.",
     ),
     counter(
         "synod_monitor_send_dropped_samples_total",
-        "Samples dropped since too many waited for a receiver.",
+        "Samples dropped because a receiver's queue was full.",
     ),
-    gauge("synod_monitor_send_pending_samples", "Samples that wait for a receiver."),
-    counter("synod_monitor_send_retries_total", "Requests to a receiver that were tried again."),
+    gauge("synod_monitor_send_pending_samples", "Samples queued for a remote-write receiver."),
+    counter("synod_monitor_send_retries_total", "Retried requests to a remote-write receiver."),
     counter("synod_monitor_rule_evaluations_total", "Evaluations of a group's rules."),
-    counter("synod_monitor_rule_evaluation_failures_total", "Those that failed."),
-    counter("synod_monitor_rule_missed_total", "Times that a group was due and still busy."),
-    gauge("synod_monitor_rule_last_duration_seconds", "Time of a group's last evaluation."),
+    counter(
+        "synod_monitor_rule_evaluation_failures_total",
+        "Failed evaluations of a group's rules.",
+    ),
+    counter(
+        "synod_monitor_rule_missed_total",
+        "Evaluations skipped because the group's previous one was still running.",
+    ),
+    gauge("synod_monitor_rule_last_duration_seconds", "Duration of a group's last evaluation."),
     gauge("synod_monitor_alerts", "Alerts that are pending or firing."),
-    counter("synod_monitor_notifications_sent_total", "Alerts that a receiver took."),
+    counter("synod_monitor_notifications_sent_total", "Alerts accepted by a receiver."),
     counter(
         "synod_monitor_notifications_failed_total",
-        "Alerts in requests that a receiver did not take, each try counted.",
+        "Alerts in failed requests to a receiver, counting each attempt.",
     ),
     counter(
         "synod_monitor_notifications_dropped_total",
-        "Alerts that a receiver is not told of: too many waited, or they became too old.",
+        "Alerts dropped because a receiver's queue was full or they expired.",
     ),
-    gauge("synod_monitor_notifications_pending", "Alerts that wait for a receiver."),
+    gauge("synod_monitor_notifications_pending", "Alerts queued for a receiver."),
 ];
 
 /// The monitor's counters.

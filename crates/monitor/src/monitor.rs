@@ -197,7 +197,7 @@ impl Monitor {
             own.ready.store(true, Ordering::Release);
             persistence::write_loop(&own, log, &stopped);
         });
-        let thread = thread.map_err(|e| StartError(format!("starting the log's thread: {e}")))?;
+        let thread = thread.map_err(|e| StartError(format!("cannot start the WAL thread: {e}")))?;
         let (stop_blocks, stopped) = channel();
         let own = shared.clone();
         let blocks = std::thread::Builder::new().name("series-blocks".into());
@@ -205,7 +205,8 @@ impl Monitor {
             synod_kv_runtime::contain_panics();
             persistence::block_loop(&own, &stopped);
         });
-        let blocks = blocks.map_err(|e| StartError(format!("starting the blocks' thread: {e}")))?;
+        let blocks =
+            blocks.map_err(|e| StartError(format!("cannot start the block thread: {e}")))?;
         *held(&shared.threads) = vec![(stop_blocks, blocks), (stop, thread)];
         let monitor = Monitor(shared);
         monitor.0.rules.set(groups);
@@ -495,9 +496,9 @@ fn read_config(settings: &Settings) -> Result<Config, String> {
     let Some(file) = &settings.config else { return Ok(Config::default()) };
     let config = Config::load(file)?;
     let (jobs, file) = (config.jobs.len(), file.display());
-    tracing::info!(%file, count = jobs, "read so many scrape jobs");
+    tracing::info!(%file, count = jobs, "loaded the scrape configuration");
     for field in &config.ignored {
-        tracing::warn!(%file, setting = field, "a setting has no effect here");
+        tracing::warn!(%file, setting = field, "ignoring an unsupported setting");
     }
     Ok(config)
 }

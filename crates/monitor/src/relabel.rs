@@ -172,7 +172,7 @@ impl Rule {
         let fixed = !self.target.contains('$');
         let cased = matches!(self.action, Action::Lowercase | Action::Uppercase | Action::HashMod);
         if cased && (!fixed || self.target.is_empty()) {
-            return Err(format!("{:?} is no label name", self.target));
+            return Err(format!("{:?} is not a valid label name", self.target));
         }
         Ok(())
     }
@@ -245,7 +245,7 @@ pub(crate) fn is_label_name(name: &str) -> bool {
 /// to the same shard.
 fn hash(text: &str) -> u64 {
     let digest = md5::compute(text.as_bytes());
-    u64::from_be_bytes(digest[8..].try_into().expect("eight of sixteen bytes"))
+    u64::from_be_bytes(digest[8..].try_into().expect("an MD5 digest has 16 bytes"))
 }
 
 /// Applies the rules in order. Returns `None` if any rule drops the label set.
@@ -336,11 +336,11 @@ mod tests {
 
     #[test]
     fn invalid_relabel_rules_are_rejected() {
-        let told = |rule: Rule| rule.check().expect_err("refused");
-        assert!(told(Rule::new(Action::Replace)).contains("target_label"));
-        assert!(told(rule(Action::HashMod, &["a"], "b", "(.*)", "$1")).contains("modulus"));
-        assert!(told(rule(Action::LabelDrop, &["a"], "", "b", "$1")).contains("regex only"));
-        assert!(told(rule(Action::KeepEqual, &["a"], "b", "x", "$1")).contains("only"));
+        let message = |rule: Rule| rule.check().expect_err("refused");
+        assert!(message(Rule::new(Action::Replace)).contains("target_label"));
+        assert!(message(rule(Action::HashMod, &["a"], "b", "(.*)", "$1")).contains("modulus"));
+        assert!(message(rule(Action::LabelDrop, &["a"], "", "b", "$1")).contains("regex only"));
+        assert!(message(rule(Action::KeepEqual, &["a"], "b", "x", "$1")).contains("only"));
         assert!(Pattern::new("(").is_err());
     }
 }

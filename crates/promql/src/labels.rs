@@ -196,7 +196,7 @@ impl Matcher {
             "!=" => MatchOp::NotEqual,
             "=~" => MatchOp::Matches(pattern()?),
             "!~" => MatchOp::NotMatches(pattern()?),
-            other => return Err(format!("{other:?} does not compare a label with a value")),
+            other => return Err(format!("{other:?} is not a label matching operator")),
         };
         Ok(Matcher { name: name.into(), value: value.into(), test })
     }

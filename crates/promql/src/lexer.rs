@@ -240,7 +240,7 @@ impl Lexer<'_> {
         match (c, u8::try_from(code), char::from_u32(code)) {
             ('x' | '0'..='7', Ok(byte), _) => out.push(byte),
             ('u' | 'U', _, Some(c)) => out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
-            _ => return self.fail(from, "the escape sequence is no character"),
+            _ => return self.fail(from, "escape sequence is an invalid Unicode code point"),
         }
         Ok(())
     }

@@ -584,7 +584,7 @@ fn check_args(
 ) -> Result<(), Error> {
     let (min, max) = (function.arg_types.len() - function.optional, function.arg_types.len());
     if function.name == "histogram_quantiles" && args.len() > 2 + QUANTILES_MAX {
-        let reason = format!("{:?} takes {QUANTILES_MAX} quantiles at most", function.name);
+        let reason = format!("{:?} takes at most {QUANTILES_MAX} quantiles", function.name);
         return Err(Error::parse(span, reason));
     }
     if args.len() < min || args.len() > max && !function.variadic {

@@ -24,7 +24,7 @@ pub fn unanchored(pattern: &str) -> Result<Regex, String> {
 fn compile(pattern: &str) -> Result<Regex, String> {
     let built = regex::RegexBuilder::new(pattern).size_limit(BYTES_MAX).build();
     built.map_err(|e| match e {
-        regex::Error::CompiledTooBig(_) => "it would take too much memory".into(),
+        regex::Error::CompiledTooBig(_) => "the compiled pattern is too large".into(),
         // Keep only the last line, since the earlier ones show the translated pattern.
         e => {
             let message = e.to_string();

@@ -104,29 +104,29 @@ fn main() {
         return;
     }
     let mut fleet = Fleet { ids: Vec::new(), values: vec![1.0; count], rng: Rng::new(1) };
-    let (before, begun) = (memory(), Watch::start());
+    let (before, started) = (memory(), Watch::start());
     let mut head = Head::new(limits);
     for host in 0..hosts {
         for n in 0..SERIES {
             fleet.ids.push(head.series(&labels(host, n)).expect("room"));
         }
     }
-    let rate = per(begun.elapsed(), count);
+    let rate = per(started.elapsed(), count);
     println!("{count} series: {rate:.0} new ones a second");
     println!("{:.0} bytes a series without samples", (memory() - before) / count as f64);
-    let begun = Watch::start();
+    let started = Watch::start();
     for n in 0..count {
         assert_eq!(head.series(&labels(n / SERIES, n % SERIES)), Ok(fleet.ids[n]));
     }
     println!(
         "{:.0} known ones found a second (with making the labels)",
-        per(begun.elapsed(), count)
+        per(started.elapsed(), count)
     );
     let (rounds, head) = (minutes * 4, RwLock::new(head));
-    let mut spill = ChunkSpiller::open(&dir.join("head")).expect("a folder");
+    let mut spill = ChunkSpiller::open(&dir.join("head")).expect("a directory");
     let (mut took, mut spilling, mut chunks) = (Duration::ZERO, Duration::ZERO, 0);
     for round in 0..rounds {
-        let begun = Watch::start();
+        let started = Watch::start();
         for n in 0..count {
             // Hosts are not scraped at one moment.
             let at = BEGIN + round as i64 * EVERY + (n / SERIES) as i64 * 15;
@@ -134,10 +134,10 @@ fn main() {
             let taken = head.write().expect("no panic").append(fleet.ids[n], sample);
             assert_eq!(taken, Ok(AppendOutcome::InOrder));
         }
-        took += begun.elapsed();
-        let begun = Watch::start();
+        took += started.elapsed();
+        let started = Watch::start();
         chunks += spill.run(&head).expect("space");
-        spilling += begun.elapsed();
+        spilling += started.elapsed();
     }
     println!("{:.2} million samples made and appended a second", per(took, count * rounds) / 1e6);
     let memory = (memory() - before) / count as f64;
@@ -155,11 +155,11 @@ fn main() {
 
 fn ask(head: &RwLock<Head>, rounds: usize) {
     let name = Matcher::new("__name__", "=", "node_part0_seconds_total").expect("a matcher");
-    let begun = Watch::start();
+    let started = Watch::start();
     let end = BEGIN + rounds as i64 * EVERY;
     let found = synod_tsdb::select(head, &[name], BEGIN, end, usize::MAX).expect("whole");
     let samples: usize = found.iter().map(|s| s.samples.len()).sum();
-    let rate = per(begun.elapsed(), samples) / 1e6;
+    let rate = per(started.elapsed(), samples) / 1e6;
     println!("{:.0} million samples read a second, {} series", rate, found.len());
 }
 
@@ -177,10 +177,10 @@ fn replay(head: &Head, fleet: &Fleet) {
         log.write(&gather.take(), 0).expect("memory");
     }
     // By the clock: several threads take part.
-    let begun = Instant::now();
+    let started = Instant::now();
     let opened = SeriesLog::open(log.into_disk(), options, &mut Head::new(head.limits()));
     let samples = opened.expect("whole").1.samples as usize;
-    let rate = per(begun.elapsed(), samples) / 1e6;
+    let rate = per(started.elapsed(), samples) / 1e6;
     println!("{rate:.2} million samples a second come back from the log");
 }
 
@@ -188,8 +188,8 @@ fn replay(head: &Head, fleet: &Fleet) {
 /// it left, and without them.
 fn again(dir: &Path, limits: Limits, minutes: usize) {
     let options = JournalOptions { segment_bytes: 4 << 20, spares_max: 0 };
-    let (folder, mut fresh) = (dir.join("left"), Head::new(limits));
-    let mut spill = ChunkSpiller::open(&folder).expect("a folder");
+    let (directory, mut fresh) = (dir.join("left"), Head::new(limits));
+    let mut spill = ChunkSpiller::open(&directory).expect("a directory");
     let opened = SeriesLog::open(MemDisk::default(), options.clone(), &mut fresh);
     let (mut log, mut gather) = (opened.expect("empty").0, LogBuffer::default());
     let count = limits.series;
@@ -213,11 +213,11 @@ fn again(dir: &Path, limits: Limits, minutes: usize) {
             gather.add(&head.read().expect("no panic"), at, &samples);
         }
         log.write(&gather.take(), 0).expect("memory");
-        let begun = Watch::start();
+        let started = Watch::start();
         if round % 10 == 9 {
             spill.run(&head).expect("space");
         }
-        spilling += begun.elapsed();
+        spilling += started.elapsed();
     }
     let bytes = spill.bytes() as f64 / (count * minutes) as f64;
     println!("{bytes:.2} bytes a sample in files, {:.2} s for them", spilling.as_secs_f64());
@@ -225,19 +225,19 @@ fn again(dir: &Path, limits: Limits, minutes: usize) {
     let disk = log.into_disk();
     for what in ["files", "no files"] {
         let (disk, mut head) = (disk.clone(), Head::new(limits));
-        let (begun, busy) = (Instant::now(), all_busy());
-        let mut spill = ChunkSpiller::open(&folder).expect("a folder");
+        let (started, busy) = (Instant::now(), all_busy());
+        let mut spill = ChunkSpiller::open(&directory).expect("a directory");
         let opened = SeriesLog::open_spilling(disk, options.clone(), &mut head, Some(&mut spill));
         let recovered = opened.expect("whole").1;
         println!(
             "{} samples, {} in {what}, are back in {:.2} s, {:.2} s of processors",
             recovered.samples,
             recovered.from_spill,
-            begun.elapsed().as_secs_f64(),
+            started.elapsed().as_secs_f64(),
             (all_busy() - busy).as_secs_f64()
         );
         drop((head, spill));
-        std::fs::remove_dir_all(&folder).expect("gone");
+        std::fs::remove_dir_all(&directory).expect("gone");
     }
 }
 
@@ -252,13 +252,13 @@ fn all_busy() -> Duration {
 /// What a block takes.
 fn cut(head: &RwLock<Head>, dir: &Path, fleet: &Fleet, rounds: usize) {
     let blocks =
-        BlockSet::open(dir, Arc::new(OsFileSystem), 1, Box::new(|_| {})).expect("a folder");
+        BlockSet::open(dir, Arc::new(OsFileSystem), 1, Box::new(|_| {})).expect("a directory");
     // So late that a block is due.
     let late = Sample { at: BEGIN + rounds as i64 * EVERY + 4 * 3_600_000, value: 1.0 };
     head.write().expect("no panic").append(fleet.ids[0], late).expect("in order");
-    let (before, begun) = (memory(), Watch::start());
+    let (before, started) = (memory(), Watch::start());
     while blocks.cut(head, 1).expect("space").is_some() {}
-    let took = begun.elapsed();
+    let took = started.elapsed();
     let samples: u64 = blocks.all().iter().map(|b| b.meta().stats.samples).sum();
     let bytes = blocks.bytes() as f64;
     println!(
@@ -270,12 +270,12 @@ fn cut(head: &RwLock<Head>, dir: &Path, fleet: &Fleet, rounds: usize) {
     println!("{:.0} MB more memory after it", (memory() - before) / 1e6);
     let name = Matcher::new("__name__", "=", "node_part0_seconds_total").expect("a matcher");
     for _ in 0..2 {
-        let begun = Watch::start();
+        let started = Watch::start();
         let found = blocks.select(std::slice::from_ref(&name), 0, i64::MAX, usize::MAX);
         let count: usize = found.expect("whole").iter().flatten().map(|s| s.samples.len()).sum();
         println!(
             "{:.1} million samples read from blocks a second",
-            per(begun.elapsed(), count) / 1e6
+            per(started.elapsed(), count) / 1e6
         );
     }
 }

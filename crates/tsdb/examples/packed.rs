@@ -60,15 +60,15 @@ fn main() {
     let (hosts, hours) = (numbers.next().unwrap_or(1_000), numbers.next().unwrap_or(18));
     let dir = std::env::temp_dir().join(format!("packed-{}", std::process::id()));
     let limits = Limits { series: hosts * SERIES, pack_after: 1, ..Limits::default() };
-    let told = Box::new(|event| println!("{event}"));
-    let blocks = BlockSet::open(&dir, Arc::new(OsFileSystem), 1, told).expect("a folder");
+    let message = Box::new(|event| println!("{event}"));
+    let blocks = BlockSet::open(&dir, Arc::new(OsFileSystem), 1, message).expect("a directory");
     fill(&blocks, &limits, hosts, hours);
     let samples: u64 = blocks.all().iter().map(|b| b.meta().stats.samples).sum();
     println!("{} blocks, {samples} samples", blocks.all().len());
     let plain = measure("plain", &blocks, samples, hours);
-    let begun = busy();
+    let started = busy();
     while blocks.pack(&limits, i64::MAX).expect("space") {}
-    let took = (busy() - begun).as_secs_f64();
+    let took = (busy() - started).as_secs_f64();
     println!("packed {:.1} million samples a second", samples as f64 / took / 1e6);
     let packed = measure("packed", &blocks, samples, hours);
     for (what, (plain, packed)) in QUERIES.iter().zip(plain.iter().zip(packed)) {
@@ -142,13 +142,13 @@ fn reads(blocks: &BlockSet, queries: &[Vec<Matcher>], from: i64, to: i64) -> (f6
     let mut best = f64::MAX;
     let mut count = 0;
     for _ in 0..5 {
-        let begun = busy();
+        let started = busy();
         count = 0;
         for query in queries {
             let found = blocks.select(query, from, to, usize::MAX).expect("whole");
             count += found.iter().flatten().map(|s| s.samples.len()).sum::<usize>();
         }
-        best = best.min((busy() - begun).as_secs_f64());
+        best = best.min((busy() - started).as_secs_f64());
     }
     (count as f64 / best / 1e6, best)
 }

@@ -93,11 +93,11 @@ impl BlockSet {
         }
         blocks.drop_unpacked(&mut found);
         // A crash after a compaction may have left its input blocks behind.
-        let (removed, stay): (Vec<_>, Vec<_>) =
+        let (removed, kept): (Vec<_>, Vec<_>) =
             found.iter().cloned().partition(|b| found.iter().any(|other| supersedes(other, b)));
         removed.iter().for_each(|block| blocks.delete(block.dir()));
-        (blocks.on_event)(BlockEvent::Opened(stay.len()));
-        blocks.replace(&[], stay);
+        (blocks.on_event)(BlockEvent::Opened(kept.len()));
+        blocks.replace(&[], kept);
         Ok(blocks)
     }
 
@@ -185,9 +185,10 @@ impl BlockSet {
     fn delete(&self, path: &Path) {
         let mut name = path.file_name().unwrap_or_default().to_owned();
         name.push(DELETING_SUFFIX);
-        let going = path.with_file_name(name);
+        let deleting = path.with_file_name(name);
         // Rename first, so that a half-deleted block is never mistaken for a valid one.
-        let removed = std::fs::rename(path, &going).and_then(|()| std::fs::remove_dir_all(&going));
+        let removed =
+            std::fs::rename(path, &deleting).and_then(|()| std::fs::remove_dir_all(&deleting));
         if let Err(e) = removed {
             (self.on_event)(BlockEvent::DeleteFailed(path.to_owned(), e.to_string()));
         }

@@ -128,8 +128,8 @@ pub(crate) fn merge(
         next.advance(&[]).map_err(broken)?;
         all.push(next);
     }
-    let begun = BlockWriter::begin(dest, symbols.list);
-    let mut writer = begun.map_err(|e| CompactionError::Writing(e.into()))?;
+    let started = BlockWriter::begin(dest, symbols.list);
+    let mut writer = started.map_err(|e| CompactionError::Writing(e.into()))?;
     let labels_of = |next: &MergeCursor<'_>| next.series.as_ref().map(|s| s.labels.clone());
     while let Some(min) = all.iter().filter_map(labels_of).min() {
         let mut chunks: Vec<ChunkData> = Vec::new();

@@ -175,7 +175,7 @@ fn copy_for_cut(entry: &MemSeries, from: i64, to: i64) -> Result<SeriesSnapshot,
     let mut late = Vec::new();
     match entry.out_of_order.as_ref().map_or(Ok(()), |l| l.cut_samples(from, to, &mut late)) {
         Ok(()) => Ok(SeriesSnapshot { chunks, late, native }),
-        Err(_) => damaged("a chunk of late samples cannot be read"),
+        Err(_) => damaged("cannot decode an out-of-order chunk"),
     }
 }
 

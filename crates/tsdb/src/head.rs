@@ -252,9 +252,10 @@ impl Head {
             // The newest chunk may have been recovered from an earlier run.
             let before = entry.sealed.last().filter(|c| c.last >= sample.at);
             if let Some(before) = before.filter(|c| c.last == sample.at) {
-                return match before.ends_with(sample) {
-                    true => Ok(AppendOutcome::Duplicate),
-                    false => Err(AppendError::Duplicate),
+                return if before.ends_with(sample) {
+                    Ok(AppendOutcome::Duplicate)
+                } else {
+                    Err(AppendError::Duplicate)
                 };
             }
             if sample.at < bound || before.is_some() {

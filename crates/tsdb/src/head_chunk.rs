@@ -76,7 +76,7 @@ impl HeadChunk {
                     }
                     _ => Err(io::Error::new(
                         io::ErrorKind::InvalidData,
-                        "a chunk of the head in a file is damaged",
+                        "a spilled head chunk is damaged",
                     )),
                 }
             }
@@ -110,7 +110,7 @@ impl SeriesSnapshot {
             let before = series.histograms.len();
             let (histograms, numbers) = (&mut series.histograms, &mut series.samples);
             let read = head_histograms::read(&chunk, (from, to), histograms, numbers);
-            read.map_err(|_| BlockError::Damaged("a chunk of histograms is damaged".into()))?;
+            read.map_err(|_| BlockError::Damaged("a histogram chunk is damaged".into()))?;
             weight += weight_of(&series.histograms[before..]);
             if weight > max {
                 return Err(BlockError::TooManySamples);
@@ -128,7 +128,7 @@ impl SeriesSnapshot {
                     samples.push(sample);
                 }
             });
-            read.map_err(|_| BlockError::Damaged("a chunk of the head is damaged".into()))?;
+            read.map_err(|_| BlockError::Damaged("a head chunk is damaged".into()))?;
         }
         if self.late.is_empty() {
             return Ok(samples);

@@ -78,9 +78,8 @@ impl HistogramSeries {
     pub fn chunks(&self, from: i64, to: i64, whole: bool) -> Vec<EncodedChunk> {
         let open = self.open.iter().map(|c| (c.encoding(), c.first_at(), c.last_at(), c.data()));
         let sealed = self.sealed.iter().map(|(kind, c)| (*kind, c.first, c.last, &*c.data));
-        let inside = |first: i64, last: i64| match whole {
-            true => first >= from && last <= to,
-            false => first <= to && last >= from,
+        let inside = |first: i64, last: i64| {
+            if whole { first >= from && last <= to } else { first <= to && last >= from }
         };
         let all = sealed.chain(open).filter(|(_, first, last, _)| inside(*first, *last));
         all.map(|(kind, first, last, data)| (kind, HeadChunk::new(first, last, data))).collect()

@@ -164,8 +164,8 @@ impl HeadIndex {
     /// Removes the most selective matcher and returns its series. Returns `None` if every matcher
     /// also matches series without its label.
     fn most_selective(&self, matchers: &mut Vec<&Matcher>) -> Option<Postings> {
-        let telling = matchers.iter().enumerate().filter(|(_, m)| !m.is_match(""));
-        let ids = telling.map(|(place, m)| (place, self.ids(m, true)));
+        let selective = matchers.iter().enumerate().filter(|(_, m)| !m.is_match(""));
+        let ids = selective.map(|(place, m)| (place, self.ids(m, true)));
         let (place, ids) = ids.min_by_key(|(_, ids)| self.count(ids))?;
         matchers.remove(place);
         Some(self.postings_for(&ids))

@@ -94,14 +94,14 @@ impl fmt::Display for AppendError {
         match self {
             AppendError::OutOfOrder => f.write_str("out of order sample"),
             AppendError::OutOfOrderHistogram => {
-                f.write_str("out of order sample: native histograms are taken in order only")
+                f.write_str("out of order sample: native histograms must be in order")
             }
             AppendError::Duplicate => f.write_str("duplicate sample for timestamp"),
             AppendError::OutOfBounds => f.write_str("out of bounds"),
             AppendError::TooOld => f.write_str("too old sample"),
             AppendError::TooFarInFuture => f.write_str("a sample is too far in the future"),
             AppendError::TooManySeries(max) => {
-                write!(f, "there are {max} series already, which is the limit")
+                write!(f, "the limit of {max} series is reached")
             }
             AppendError::TooManyLabels(max) => {
                 write!(f, "a series has more labels, or longer ones, than the limit of {max}")
@@ -109,7 +109,7 @@ impl fmt::Display for AppendError {
             AppendError::HeadFull(max) => {
                 write!(f, "{max} bytes of samples wait for a block that cannot be written")
             }
-            AppendError::DiskFull => f.write_str("the disk has too little room left"),
+            AppendError::DiskFull => f.write_str("not enough free disk space"),
             AppendError::SeriesGone => f.write_str("the series was dropped as too old"),
         }
     }

@@ -73,12 +73,12 @@ impl OutOfOrderSamples {
     /// Finishes the cut by dropping its samples before `until`.
     pub fn end_cut(&mut self, until: i64) {
         let later = self.chunks.split_off(self.cut);
-        let mut stay = Vec::new();
+        let mut kept = Vec::new();
         // These chunks were encoded here, and an unreadable one has nothing worth keeping.
-        let _ = read_range(&self.chunks, until, i64::MAX, &mut stay);
-        stay.sort_by_key(|s| s.at);
-        stay.dedup_by_key(|s| s.at);
-        self.chunks = encode_chunks(stay, i64::MAX);
+        let _ = read_range(&self.chunks, until, i64::MAX, &mut kept);
+        kept.sort_by_key(|s| s.at);
+        kept.dedup_by_key(|s| s.at);
+        self.chunks = encode_chunks(kept, i64::MAX);
         self.chunks.extend(later);
         self.cut = 0;
         self.recount();

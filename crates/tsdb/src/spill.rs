@@ -246,10 +246,10 @@ impl ChunkSpiller {
     /// Deletes the files of block ranges that end by `floor`, which the head no longer references.
     /// Readers with an open handle are unaffected.
     pub fn delete_before(&mut self, floor: i64, range: i64) {
-        let goes = |begin: i64| begin.saturating_add(range) <= floor;
-        self.files.extract_if(.., |begin, _| goes(*begin)).for_each(|(_, f)| remove(&f.path));
+        let is_expired = |begin: i64| begin.saturating_add(range) <= floor;
+        self.files.extract_if(.., |begin, _| is_expired(*begin)).for_each(|(_, f)| remove(&f.path));
         self.prior_files
-            .extract_if(.., |file| goes(file.begin))
+            .extract_if(.., |file| is_expired(file.begin))
             .for_each(|file| remove(&file.path));
     }
 

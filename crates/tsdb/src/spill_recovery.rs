@@ -134,7 +134,7 @@ impl SpillIndex {
 
     /// Returns an empty index that records why the directory was unreadable.
     pub fn unreadable(dir: &Path, reason: &io::Error) -> SpillIndex {
-        let damage = vec![format!("{} cannot be read and is made anew: {reason}", dir.display())];
+        let damage = vec![format!("{} cannot be read and is recreated: {reason}", dir.display())];
         SpillIndex { damage, ..SpillIndex::default() }
     }
 

@@ -47,9 +47,9 @@ fn samples(mut take: impl FnMut(Labels, i64, f64)) {
 }
 
 /// Parses the output of `promtool tsdb dump` into a model.
-fn dumped(folder: &str) -> Model {
+fn dumped(directory: &str) -> Model {
     let mut model = Model::new();
-    for line in promtool(&["tsdb", "dump", folder]).lines() {
+    for line in promtool(&["tsdb", "dump", directory]).lines() {
         let (name, rest) = line.rsplit_once("} ").expect("labels");
         let (value, at) = rest.split_once(' ').expect("a time");
         let pairs = synod_promql::parse_selector(&format!("{name}}}")).expect("a selector");
@@ -64,8 +64,8 @@ fn dumped(folder: &str) -> Model {
 
 #[test]
 fn promtool_reads_our_blocks() {
-    let dir = tempfile::tempdir().expect("a folder");
-    let folder = dir.path().to_str().expect("a name");
+    let dir = tempfile::tempdir().expect("a directory");
+    let directory = dir.path().to_str().expect("a name");
     // Late samples create blocks that overlap others until compaction.
     let limits = Limits { out_of_order: 13 * HOUR, ..Limits::default() };
     let store = Store::real(dir.path(), limits);
@@ -83,35 +83,35 @@ fn promtool_reads_our_blocks() {
     assert_eq!(store.cut().expect("space"), 1);
     let blocks = store.blocks.all();
     assert_eq!(blocks.len(), 7);
-    assert_eq!(dumped(folder), model);
+    assert_eq!(dumped(directory), model);
 
     while store.compact().expect("space") > 0 {}
     let blocks = store.blocks.all();
-    let listed = promtool(&["tsdb", "list", folder]);
+    let listed = promtool(&["tsdb", "list", directory]);
     for block in blocks.iter() {
         let meta = block.meta();
         let line = listed.lines().find(|l| l.starts_with(&meta.ulid));
         let line = line.unwrap_or_else(|| panic!("{} is not listed:\n{listed}", meta.ulid));
         let stats = meta.stats;
         for number in [stats.samples, stats.chunks, stats.series] {
-            let told = line.split_whitespace().any(|word| word == number.to_string());
-            assert!(told, "{line}: {stats:?}");
+            let message = line.split_whitespace().any(|word| word == number.to_string());
+            assert!(message, "{line}: {stats:?}");
         }
     }
     assert_eq!(blocks.len(), listed.lines().count() - 1, "{listed}");
-    assert_eq!(dumped(folder), model);
-    let shown = promtool(&["tsdb", "analyze", folder, &blocks[0].meta().ulid]);
+    assert_eq!(dumped(directory), model);
+    let shown = promtool(&["tsdb", "analyze", directory, &blocks[0].meta().ulid]);
     for part in ["Series: 20\n", "Label names: 3", "20 __name__=m", "20 instance\n", "2 job\n"] {
         assert!(shown.contains(part), "{part}:\n{shown}");
     }
     let found =
-        promtool(&["tsdb", "dump", folder, "--match", "{instance=~\"host-1.\", job!=\"even\"}"]);
+        promtool(&["tsdb", "dump", directory, "--match", "{instance=~\"host-1.\", job!=\"even\"}"]);
     assert!(found.contains("host-11") && !found.contains("host-12"), "{found}");
 }
 
 #[test]
 fn promtool_reads_blocks_after_pack_and_unpack() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (data, out) = (dir.path().join("data"), dir.path().join("out"));
     let model = create_blocks(dir.path());
     let before = dir.path().join("before");
@@ -131,7 +131,7 @@ fn promtool_reads_blocks_after_pack_and_unpack() {
             assert!(std::fs::read(&file).expect("theirs") == std::fs::read(&same).expect("ours"));
         }
     }
-    std::fs::create_dir(out.join("wal")).expect("a folder");
+    std::fs::create_dir(out.join("wal")).expect("a directory");
     assert_eq!(dumped(out.to_str().expect("a name")), model);
 }
 
@@ -156,7 +156,7 @@ fn create_blocks(dir: &Path) -> Model {
 
 #[test]
 fn store_reads_prometheus_blocks() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let model = create_blocks(dir.path());
     let data = dir.path().join("data");
     let store = Store::real(&data, Limits::default());
@@ -177,8 +177,8 @@ fn store_reads_prometheus_blocks() {
 }
 
 /// Writes the 12 hours of samples into our own blocks.
-fn write_blocks(folder: &Path) -> Store {
-    let store = Store::real(folder, Limits::default());
+fn write_blocks(directory: &Path) -> Store {
+    let store = Store::real(directory, Limits::default());
     samples(|labels, at, value| {
         store.append(&labels, at, value).expect("in order");
     });
@@ -190,7 +190,7 @@ fn write_blocks(folder: &Path) -> Store {
 
 /// Returns the size of the same samples in our blocks.
 fn bytes_of_ours(model: &Model) -> u64 {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let store = write_blocks(dir.path());
     let count: u64 = store.blocks.all().iter().map(|b| b.meta().stats.samples).sum();
     assert_eq!(count as usize, model.values().map(|samples| samples.len()).sum::<usize>());
@@ -209,7 +209,7 @@ fn post(port: u16, path: &str) -> std::io::Result<String> {
 
 #[test]
 fn prometheus_reads_our_blocks_and_its_deletions_persist() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     drop(write_blocks(&dir.path().join("data")));
     let mut model = Model::new();
     samples(|labels, at, value| {
@@ -238,13 +238,13 @@ fn prometheus_reads_our_blocks_and_its_deletions_persist() {
         "/api/v1/query?query=sum(count_over_time(m[13h]))&time={}",
         (BEGIN + 12 * HOUR + HOUR / 2) / 1_000
     );
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     let (counted, deleted) = loop {
         match post(port, &count) {
             Ok(answer) if answer.contains("success") => {
                 break (answer, post(port, &delete).expect("an answer"));
             }
-            _ if begun.elapsed() > scaled(std::time::Duration::from_secs(30)) => {
+            _ if started.elapsed() > scaled(std::time::Duration::from_secs(30)) => {
                 break (String::new(), String::new());
             }
             _ => std::thread::sleep(std::time::Duration::from_millis(100)),
@@ -267,7 +267,7 @@ fn prometheus_reads_our_blocks_and_its_deletions_persist() {
 
 #[test]
 fn chunk_encoding_matches_prometheus_byte_for_byte() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     create_blocks(dir.path());
     let store = Store::real(&dir.path().join("data"), Limits::default());
     let mut compared = 0;

@@ -45,7 +45,7 @@ fn rule_errors_include_the_position() {
             rule("      - alert: A\n        expr: up ="),
             "5:15: group \"g\", rule 1, \"A\": could not parse expression: 1:",
         ),
-        (rule("      - {alert: A, expr: 'up[5m]'}"), "range vector has no value"),
+        (rule("      - {alert: A, expr: 'up[5m]'}"), "range vector cannot be used"),
         (
             rule("      - {record: a, expr: up, for: 5m}"),
             "4:18: group \"g\", rule 1, \"a\": invalid field 'for'",

@@ -61,13 +61,13 @@ pub(crate) fn call(name: &str, args: &[Value]) -> Result<Value, String> {
         "html" => Value::Text(escaped(&print(args, false)?, html)?),
         "js" => Value::Text(escaped(&print(args, false)?, js)?),
         "urlquery" => Value::Text(crate::escape_query(&print(args, false)?)),
-        _ => return Err("there is nothing that can be called".into()),
+        _ => return Err("call is not supported".into()),
     })
 }
 
 fn bounded(text: String) -> Result<String, String> {
     if text.len() > OUTPUT_MAX {
-        return Err(format!("gives more than {OUTPUT_MAX} bytes"));
+        return Err(format!("produces more than {OUTPUT_MAX} bytes"));
     }
     Ok(text)
 }
@@ -164,7 +164,7 @@ fn slice(args: &[Value]) -> Result<Value, String> {
     }
     match &args[0] {
         Value::Text(t) => {
-            let part = t.get(from..to).ok_or("a slice would cut a character")?;
+            let part = t.get(from..to).ok_or("slice index is not on a character boundary")?;
             Ok(Value::Text(part.to_owned()))
         }
         Value::List(all) => Ok(Value::List(all[from..to].to_vec().into())),

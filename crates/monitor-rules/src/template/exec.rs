@@ -80,7 +80,7 @@ impl Executor<'_> {
 
     fn write(&mut self, text: &str) -> Result<(), TemplateError> {
         if self.out.len() + text.len() > OUTPUT_MAX {
-            return Err(self.fail(format!("gives more than {OUTPUT_MAX} bytes")));
+            return Err(self.fail(format!("produces more than {OUTPUT_MAX} bytes")));
         }
         self.out.push_str(text);
         Ok(())
@@ -231,7 +231,7 @@ impl Executor<'_> {
         for command in &pipeline.commands {
             let value = self.command(command, last.take(), dot)?;
             if matches!(&value, Value::Text(t) if t.len() > OUTPUT_MAX) {
-                return Err(self.fail(format!("gives more than {OUTPUT_MAX} bytes")));
+                return Err(self.fail(format!("produces more than {OUTPUT_MAX} bytes")));
             }
             last = Some(value);
         }

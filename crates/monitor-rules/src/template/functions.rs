@@ -183,7 +183,7 @@ fn number(value: &Value) -> Result<f64, String> {
         Value::Float(v) => Ok(*v),
         Value::Int(v) => Ok(*v as f64),
         Value::Text(text) => {
-            text.trim_start_matches('+').parse().map_err(|_| format!("{text:?} is no number"))
+            text.trim_start_matches('+').parse().map_err(|_| format!("{text:?} is not a number"))
         }
         other => Err(format!("can't convert {} to float", other.type_name())),
     }
@@ -282,7 +282,7 @@ fn seconds_to_ms(seconds: f64) -> Result<i64, String> {
     if ms.is_finite() && ms.abs() < 1e17 {
         Ok(ms.floor() as i64)
     } else {
-        Err(format!("{} is beyond the times that can be shown", format_general(seconds, None)))
+        Err(format!("{} is outside the supported time range", format_general(seconds, None)))
     }
 }
 
@@ -346,7 +346,7 @@ fn replace_all(by: &str, with: &str, text: &str) -> Result<String, String> {
         found.expand(with, &mut out);
         from = whole.end();
         if out.len() > OUTPUT_MAX {
-            return Err(format!("gives more than {OUTPUT_MAX} bytes"));
+            return Err(format!("produces more than {OUTPUT_MAX} bytes"));
         }
     }
     Ok(out + &text[from..])

@@ -149,7 +149,11 @@ impl Parser {
     }
 
     fn expect_no_args(&self, rest: &[Word], what: &str) -> Result<(), TemplateError> {
-        if rest.is_empty() { Ok(()) } else { Err(self.fail(format!("unexpected words in {what}"))) }
+        if rest.is_empty() {
+            Ok(())
+        } else {
+            Err(self.fail(format!("unexpected arguments in {what}")))
+        }
     }
 
     /// Parses `if`, `with` or `range`, from after the keyword to its `end`.
@@ -176,7 +180,7 @@ impl Parser {
                     let inner = self.branch(&rest[1..], kind)?;
                     vec![if kind == "if" { Node::If(inner) } else { Node::With(inner) }]
                 }
-                Some(_) => return Err(self.fail("unexpected words in else")),
+                Some(_) => return Err(self.fail("unexpected arguments in else")),
             },
         };
         self.variables.truncate(scope);

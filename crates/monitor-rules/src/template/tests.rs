@@ -34,7 +34,7 @@ fn expand(text: &str) -> Result<String, TemplateError> {
 }
 
 #[track_caller]
-fn gives(text: &str, wanted: &str) {
+fn assert_expands(text: &str, wanted: &str) {
     assert_eq!(expand(text).as_deref(), Ok(wanted), "{text}");
 }
 
@@ -46,16 +46,19 @@ fn fails(text: &str, part: &str) {
 
 #[test]
 fn labels_and_value_are_expanded() {
-    gives(
+    assert_expands(
         "{{ $labels.instance }} of {{ .Labels.job }}: {{ $value }}",
         "db-1.example.org:9100 of node: 1234.5",
     );
-    gives(
+    assert_expands(
         "{{$externalLabels.region}} {{.ExternalLabels.none}}|{{$externalURL}}",
         "eu |http://127.0.0.1:7070/mon",
     );
-    gives("{{ index $labels \"job\" }} {{ $.Labels.job }} {{ len $labels }}", "node node 3");
-    gives("{{ $labels }}", "map[__name__:up instance:db-1.example.org:9100 job:node]");
+    assert_expands(
+        "{{ index $labels \"job\" }} {{ $.Labels.job }} {{ len $labels }}",
+        "node node 3",
+    );
+    assert_expands("{{ $labels }}", "map[__name__:up instance:db-1.example.org:9100 job:node]");
     fails("{{ $nothing }}", "undefined variable");
     fails("{{ $nothing = 1 }}", "undefined variable");
     fails("{{ .Nothing }}", "can't evaluate field Nothing");
@@ -64,46 +67,49 @@ fn labels_and_value_are_expanded() {
 
 #[test]
 fn conditionals_and_loops_are_evaluated() {
-    gives("{{ if gt $value 1000.0 }}much{{ else }}little{{ end }}", "much");
-    gives("{{ if eq .Labels.job \"x\" \"node\" }}yes{{ end }}", "yes");
-    gives("{{ if eq .Labels.job \"x\" }}a{{ else if .Labels.none }}b{{ else }}c{{ end }}", "c");
+    assert_expands("{{ if gt $value 1000.0 }}much{{ else }}little{{ end }}", "much");
+    assert_expands("{{ if eq .Labels.job \"x\" \"node\" }}yes{{ end }}", "yes");
+    assert_expands(
+        "{{ if eq .Labels.job \"x\" }}a{{ else if .Labels.none }}b{{ else }}c{{ end }}",
+        "c",
+    );
     fails("{{ if gt $value 1000 }}{{ end }}", "incompatible types for comparison");
-    gives("{{ if and $value (not false) (or \"\" \"x\") }}x{{ end }}", "x");
-    gives(
+    assert_expands("{{ if and $value (not false) (or \"\" \"x\") }}x{{ end }}", "x");
+    assert_expands(
         "{{ with $labels.job }}{{ . }}!{{ end }}{{ with .Labels.none }}{{ . }}{{ else }}-{{ end }}",
         "node!-",
     );
-    gives(
+    assert_expands(
         "{{ range query \"up\" | sortByLabel \"job\" }}{{ .Labels.job }}={{ .Value }} {{ end }}",
         "a=2 b=3 c=1 ",
     );
-    gives(
+    assert_expands(
         "{{ range $i, $s := query \"up\" }}{{ if $i }},{{ end }}{{ $s | label \"job\" }}{{ end }}",
         "a,c,b",
     );
-    gives("{{ range query \"none\" }}x{{ else }}none{{ end }}", "none");
-    gives("{{ range $n, $v := $externalLabels }}{{ $n }}:{{ $v }}{{ end }}", "region:eu");
-    gives(
+    assert_expands("{{ range query \"none\" }}x{{ else }}none{{ end }}", "none");
+    assert_expands("{{ range $n, $v := $externalLabels }}{{ $n }}:{{ $v }}{{ end }}", "region:eu");
+    assert_expands(
         "{{ range 5 }}{{ if eq . 3 }}{{ break }}{{ end }}{{ if eq . 1 }}{{ continue }}{{ end }}{{ . }}{{ end }}",
         "02",
     );
-    gives("{{ with query \"up{job='b'}\" }}{{ . | first | value }}{{ end }}", "3");
-    gives("{{ $x := 1 }}{{ if true }}{{ $x = 2 }}{{ $y := 3 }}{{ end }}{{ $x }}", "2");
+    assert_expands("{{ with query \"up{job='b'}\" }}{{ . | first | value }}{{ end }}", "3");
+    assert_expands("{{ $x := 1 }}{{ if true }}{{ $x = 2 }}{{ $y := 3 }}{{ end }}{{ $x }}", "2");
     fails("{{ query \"up{job='z'}\" | first }}", "first() called on vector with no elements");
     fails("{{ query \"sum(\" }}", "parse error");
 }
 
 #[test]
 fn nested_templates_are_expanded() {
-    gives(
+    assert_expands(
         "{{ define \"t\" }}<{{ . }}>{{ end }}{{ template \"t\" $value }}{{ template \"t\" \"x\" }}",
         "<1234.5><x>",
     );
-    gives(
+    assert_expands(
         "{{ define \"t\" }}{{ .arg0 }}-{{ .arg1 }}{{ end }}{{ template \"t\" (args 1 \"b\") }}",
         "1-b",
     );
-    gives("{{ block \"b\" .Labels.job }}[{{ . }}]{{ end }}", "[node]");
+    assert_expands("{{ block \"b\" .Labels.job }}[{{ . }}]{{ end }}", "[node]");
     fails("{{ define \"t\" }}{{ template \"t\" }}{{ end }}{{ template \"t\" }}", "nested deeper");
     fails("{{ template \"none\" }}", "not defined");
 }
@@ -152,29 +158,32 @@ fn prometheus_template_functions_are_supported() {
         ("now", "1.6000000005e+09"),
     ];
     for (call, wanted) in humanized {
-        gives(&format!("{{{{ {call} }}}}"), wanted);
+        assert_expands(&format!("{{{{ {call} }}}}"), wanted);
     }
-    gives(
+    assert_expands(
         "{{ $value | humanize }} {{ $labels.instance | stripPort | stripDomain | toUpper }}",
         "1.234k DB-1",
     );
     fails("{{ toUpper $value }}", "expected string; got float64");
     fails("{{ reReplaceAll \"(\" \"\" \"\" }}", "error parsing regexp");
     fails("{{ humanize }}", "wrong number of args");
-    fails("{{ humanizeTimestamp 1e300 }}", "beyond the times");
+    fails("{{ humanizeTimestamp 1e300 }}", "outside the supported time range");
 }
 
 #[test]
 fn go_builtin_functions_are_supported() {
-    gives("{{ printf \"%.1f|%s|%d\" $value \"a\" 3 }}", "1234.5|a|3");
-    gives("{{ print 1 2 \"a\" 3 \"b\" }}{{ println 1 \"x\" }}", "1 2a3b1 x\n");
-    gives(
+    assert_expands("{{ printf \"%.1f|%s|%d\" $value \"a\" 3 }}", "1234.5|a|3");
+    assert_expands("{{ print 1 2 \"a\" 3 \"b\" }}{{ println 1 \"x\" }}", "1 2a3b1 x\n");
+    assert_expands(
         "{{ html \"<a&'>\" }} {{ urlquery \"a b&\" }} {{ js \"'<\" }}",
         "&lt;a&amp;&#39;&gt; a+b%26 \\'\\u003C",
     );
-    gives("{{ lt 1 2 }} {{ le 2 2 }} {{ ge \"b\" \"a\" }} {{ ne 1.0 2.0 }}", "true true true true");
-    gives("{{ slice \"hello\" 1 3 }} {{ index (query \"up\") 1 | value }}", "el 1");
-    gives("{{- /* a comment */ -}} x {{- \" y\" -}}  z", "x yz");
+    assert_expands(
+        "{{ lt 1 2 }} {{ le 2 2 }} {{ ge \"b\" \"a\" }} {{ ne 1.0 2.0 }}",
+        "true true true true",
+    );
+    assert_expands("{{ slice \"hello\" 1 3 }} {{ index (query \"up\") 1 | value }}", "el 1");
+    assert_expands("{{- /* a comment */ -}} x {{- \" y\" -}}  z", "x yz");
 }
 
 #[test]

@@ -15,7 +15,7 @@ pub fn labels(text: &str) -> Result<Labels, String> {
     }
     let matchers = parse_selector(text).map_err(|e| e.to_string())?;
     if let Some(m) = matchers.iter().find(|m| m.equal_to().is_none()) {
-        return Err(format!("{m}: a series is named with = only"));
+        return Err(format!("{m}: input series only allow = matchers"));
     }
     Ok(Labels::new(matchers.iter().map(|m| (m.name.as_str(), m.value.as_str()))))
 }
@@ -119,8 +119,8 @@ fn fill(
 }
 
 fn repeat_count(text: &str) -> Result<usize, String> {
-    let count = text.strip_prefix('x').ok_or_else(|| format!("{text:?} where xN is expected"))?;
-    let count: usize = count.parse().map_err(|_| format!("{count:?} is no count"))?;
+    let count = text.strip_prefix('x').ok_or_else(|| format!("expected xN, got {text:?}"))?;
+    let count: usize = count.parse().map_err(|_| format!("{count:?} is not a valid count"))?;
     if count > VALUES_MAX { Err(format!("more than {VALUES_MAX} values")) } else { Ok(count) }
 }
 
@@ -149,7 +149,7 @@ fn number(text: &str) -> Result<(f64, &str), String> {
     }
     let digits = &text[..signed + end];
     let value = digits.trim_start_matches('+').parse();
-    Ok((value.map_err(|_| format!("{text:?} is no number"))?, &body[end..]))
+    Ok((value.map_err(|_| format!("{text:?} is not a number"))?, &body[end..]))
 }
 
 #[cfg(test)]

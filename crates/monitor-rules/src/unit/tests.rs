@@ -70,14 +70,17 @@ fn unit_test_passes_when_expectations_match() {
 
 #[test]
 fn mismatch_is_reported() {
-    let told = failures(
+    let message = failures(
         &TESTS.replace("'a is down: 0'}\n      - eval_time: 6m", "'?'}\n      - eval_time: 6m"),
     );
-    assert_eq!(told.len(), 1, "{told:?}");
-    assert!(told[0].contains("alert Down at 3m30s: 1 expected, 1 given"), "{}", told[0]);
-    assert!(told[0].contains("- {") && told[0].contains("summary: ?"), "{}", told[0]);
-    let told = failures(&TESTS.replace("value: 60", "value: 61"));
-    assert!(told[0].contains("query \"ALERTS_FOR_STATE\" at 2m: 1 expected, 1 given"), "{told:?}");
+    assert_eq!(message.len(), 1, "{message:?}");
+    assert!(message[0].contains("alert Down at 3m30s: 1 expected, 1 given"), "{}", message[0]);
+    assert!(message[0].contains("- {") && message[0].contains("summary: ?"), "{}", message[0]);
+    let message = failures(&TESTS.replace("value: 60", "value: 61"));
+    assert!(
+        message[0].contains("query \"ALERTS_FOR_STATE\" at 2m: 1 expected, 1 given"),
+        "{message:?}"
+    );
     // One minute earlier, the alert is not firing yet.
     assert_eq!(failures(&TESTS.replace("3m30s", "2m30s")).len(), 1);
 }
@@ -141,6 +144,6 @@ tests:
         run(&file, &file.tests[0], &rules).failures
     };
     assert_eq!(test("{{sum:5 count:7 buckets:[5 2]}}"), Vec::<String>::new());
-    let told = test("{{sum:5 count:7 buckets:[4 3]}}");
-    assert!(told[0].contains("all {count:7, sum:5, (0.5,1]:5, (1,2]:2}"), "{told:?}");
+    let message = test("{{sum:5 count:7 buckets:[4 3]}}");
+    assert!(message[0].contains("all {count:7, sum:5, (0.5,1]:5, (1,2]:2}"), "{message:?}");
 }

@@ -7,7 +7,7 @@
 mod classic;
 mod script;
 
-use script::{Expected, Outcome, Script, Step, Told, Value};
+use script::{Expected, ExpectedText, Outcome, Script, Step, Value};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_promql::{
@@ -127,22 +127,23 @@ fn compare(query: QueryRange, expected: &Expected, answer: QueryValue) -> Option
 
 /// Compares annotations. An expected annotation may include or omit the trailing query position.
 fn notes(expected: &Expected, notes: &[Annotation]) -> Option<String> {
-    let takes = |wanted: &Told, told: &str| {
-        wanted.takes(told) || told.rsplit_once(" (").is_some_and(|(text, _)| wanted.takes(text))
+    let takes = |wanted: &ExpectedText, message: &str| {
+        wanted.takes(message)
+            || message.rsplit_once(" (").is_some_and(|(text, _)| wanted.takes(text))
     };
     for (warns, kind, wanted) in
         [(true, "warning", &expected.warnings), (false, "info", &expected.infos)]
     {
         let Some(wanted) = wanted else { continue };
-        let told = notes.iter().filter(|note| note.is_warning == warns);
+        let message = notes.iter().filter(|note| note.is_warning == warns);
         let text = |note: &Annotation| {
             format!("PromQL {kind}: {} ({})", note.text, line_column(&expected.text, note.at))
         };
-        let told: Vec<String> = told.map(text).collect();
-        let unexpected = told.iter().find(|told| !wanted.iter().any(|w| takes(w, told)));
-        let missing = wanted.iter().find(|w| !told.iter().any(|told| takes(w, told)));
+        let message: Vec<String> = message.map(text).collect();
+        let unexpected = message.iter().find(|message| !wanted.iter().any(|w| takes(w, message)));
+        let missing = wanted.iter().find(|w| !message.iter().any(|message| takes(w, message)));
         if unexpected.is_some() || missing.is_some() {
-            return Some(format!("expected {wanted:?}, got {told:?}"));
+            return Some(format!("expected {wanted:?}, got {message:?}"));
         }
     }
     None
@@ -159,8 +160,8 @@ fn run(expected: &Expected, source: &Memory) -> Option<String> {
         (Err(why), Some(wanted)) if wanted.takes(&why.to_string()) => None,
         (Err(why), _) => Some(format!("fails: {why}")),
         (Ok(_), Some(_)) => Some("does not fail".into()),
-        (Ok((answer, told)), None) => {
-            compare(expected.query, expected, answer).or_else(|| notes(expected, &told))
+        (Ok((answer, message)), None) => {
+            compare(expected.query, expected, answer).or_else(|| notes(expected, &message))
         }
     }
 }
@@ -188,8 +189,8 @@ fn run_file(path: &Path) -> Outcome {
 }
 
 fn scripts(path: &Path) -> Vec<PathBuf> {
-    let Ok(folder) = std::fs::read_dir(path) else { return vec![path.to_owned()] };
-    let files = folder.map(|entry| entry.expect("a file").path());
+    let Ok(dir) = std::fs::read_dir(path) else { return vec![path.to_owned()] };
+    let files = dir.map(|entry| entry.expect("a file").path());
     let mut files: Vec<_> = files.filter(|f| f.extension().is_some_and(|e| e == "test")).collect();
     files.sort();
     files
@@ -205,8 +206,8 @@ fn run_all(path: &Path) {
         all.unread.extend(unread);
     }
     println!("{} of {} as expected", all.count - all.wrong.len(), all.count);
-    let told: Vec<String> = all.unread.into_iter().chain(all.wrong).collect();
-    assert!(told.is_empty(), "{}", told.join("\n"));
+    let message: Vec<String> = all.unread.into_iter().chain(all.wrong).collect();
+    assert!(message.is_empty(), "{}", message.join("\n"));
     assert!(all.count > 0, "no query in {}", path.display());
 }
 

@@ -27,10 +27,10 @@ pub struct Expected {
     pub query: QueryRange,
     pub value: Value,
     pub ordered: bool,
-    pub fails: Option<Told>,
+    pub fails: Option<ExpectedText>,
     /// `None` accepts any annotations.
-    pub warnings: Option<Vec<Told>>,
-    pub infos: Option<Vec<Told>>,
+    pub warnings: Option<Vec<ExpectedText>>,
+    pub infos: Option<Vec<ExpectedText>>,
 }
 
 pub enum Value {
@@ -41,32 +41,36 @@ pub enum Value {
 
 /// The expected message of an error or annotation.
 #[derive(Debug)]
-pub enum Told {
+pub enum ExpectedText {
     Anything,
     Exactly(String),
     Like(Regex),
 }
 
-impl Told {
+impl ExpectedText {
     pub fn takes(&self, text: &str) -> bool {
         match self {
-            Told::Anything => true,
-            Told::Exactly(wanted) => wanted == text,
-            Told::Like(pattern) => pattern.is_match(text),
+            ExpectedText::Anything => true,
+            ExpectedText::Exactly(wanted) => wanted == text,
+            ExpectedText::Like(pattern) => pattern.is_match(text),
         }
     }
 
     /// Parses `msg: …`, `regex: …` or an empty string.
-    fn read(text: &str) -> Result<Told, String> {
+    fn read(text: &str) -> Result<ExpectedText, String> {
         let text = text.trim();
         // Scripts write invalid UTF-8 bytes as escapes. Our messages show U+FFFD instead.
         let byte = Regex::new(r"(\\x[89a-f][0-9a-f])+").expect("a pattern");
         if let Some(wanted) = text.strip_prefix("msg:") {
-            return Ok(Told::Exactly(byte.replace_all(wanted.trim(), "\u{fffd}").into_owned()));
+            return Ok(ExpectedText::Exactly(
+                byte.replace_all(wanted.trim(), "\u{fffd}").into_owned(),
+            ));
         }
         match text.strip_prefix("regex:") {
-            Some(pattern) => Regex::new(pattern.trim()).map(Told::Like).map_err(|e| e.to_string()),
-            None if text.is_empty() => Ok(Told::Anything),
+            Some(pattern) => {
+                Regex::new(pattern.trim()).map(ExpectedText::Like).map_err(|e| e.to_string())
+            }
+            None if text.is_empty() => Ok(ExpectedText::Anything),
             None => Err(format!("what is expected is not known: {text:?}")),
         }
     }
@@ -126,7 +130,9 @@ fn step(command: &str, below: &[&str]) -> Result<Step, String> {
 
 fn time(text: &str) -> Result<i64, String> {
     let seconds = || text.trim().parse::<f64>().ok().map(|s| (s * 1_000.0).round() as i64);
-    parse_duration(text.trim()).or_else(seconds).ok_or_else(|| format!("{text:?} is no time"))
+    parse_duration(text.trim())
+        .or_else(seconds)
+        .ok_or_else(|| format!("{text:?} is not a timestamp"))
 }
 
 /// Parses a series and its samples.
@@ -177,15 +183,15 @@ fn query(text: &str) -> Result<(QueryRange, &str), String> {
 
 fn eval(word: &str, text: &str, below: &[&str]) -> Result<Expected, String> {
     let (query, text) = query(text)?;
-    let told = |is: &str| (word == is).then(|| vec![Told::Anything]);
+    let message = |is: &str| (word == is).then(|| vec![ExpectedText::Anything]);
     let mut expected = Expected {
         text: text.trim().to_owned(),
         query,
         value: Value::Series(Vec::new()),
         ordered: word == "eval_ordered",
-        fails: (word == "eval_fail").then_some(Told::Anything),
-        warnings: told("eval_warn"),
-        infos: told("eval_info"),
+        fails: (word == "eval_fail").then_some(ExpectedText::Anything),
+        warnings: message("eval_warn"),
+        infos: message("eval_info"),
     };
     let (mut all, mut times) = (Vec::new(), query);
     for line in below {
@@ -210,9 +216,9 @@ fn expect(expected: &mut Expected, text: &str) -> Result<(), String> {
     let (word, rest) = text.split_once(' ').unwrap_or((text, ""));
     match word {
         "ordered" => expected.ordered = true,
-        "fail" => expected.fails = Some(Told::read(rest)?),
-        "warn" => expected.warnings.get_or_insert_default().push(Told::read(rest)?),
-        "info" => expected.infos.get_or_insert_default().push(Told::read(rest)?),
+        "fail" => expected.fails = Some(ExpectedText::read(rest)?),
+        "warn" => expected.warnings.get_or_insert_default().push(ExpectedText::read(rest)?),
+        "info" => expected.infos.get_or_insert_default().push(ExpectedText::read(rest)?),
         "no_warn" => expected.warnings = Some(Vec::new()),
         "no_info" => expected.infos = Some(Vec::new()),
         "string" => expected.value = Value::Text(rest.trim_matches(['"', '`']).to_owned()),

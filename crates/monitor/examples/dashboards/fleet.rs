@@ -3,7 +3,7 @@
 use synod_promql::{Labels, NAME};
 
 /// Values of a label, by its name.
-type Ways<'a> = &'a [(&'a str, Vec<String>)];
+type Dimensions<'a> = &'a [(&'a str, Vec<String>)];
 
 /// All series.
 pub fn series() -> Vec<Labels> {
@@ -36,9 +36,9 @@ pub fn series() -> Vec<Labels> {
         [("device", "tmpfs"), ("fstype", "tmpfs"), ("mountpoint", "/run")],
     ];
     for mount in mounts {
-        let mut ways = vec![node.clone(), host.clone()];
-        ways.extend(mount.map(|(name, value)| (name, texts(&[value]))));
-        add(&mut all, &["node_filesystem_avail_bytes", "node_filesystem_size_bytes"], &ways);
+        let mut dimensions = vec![node.clone(), host.clone()];
+        dimensions.extend(mount.map(|(name, value)| (name, texts(&[value]))));
+        add(&mut all, &["node_filesystem_avail_bytes", "node_filesystem_size_bytes"], &dimensions);
     }
     let devices = texts(&["lo", "eth0", "eth1", "veth0"]);
     let network = ["node_network_receive_bytes_total", "node_network_transmit_bytes_total"];
@@ -93,16 +93,16 @@ fn containers(all: &mut Vec<Labels>, namespace: &str, pods: usize) {
         let container = ("container", texts(&["main", "sidecar"]));
         let resource = ("resource", texts(&["cpu", "memory"]));
         let bounds = ["kube_pod_container_resource_requests", "kube_pod_container_resource_limits"];
-        let ways = [space.clone(), name.clone(), node, container.clone(), resource];
-        add(all, &bounds, &ways);
+        let dimensions = [space.clone(), name.clone(), node, container.clone(), resource];
+        add(all, &bounds, &dimensions);
         add(all, &["kube_pod_container_status_restarts_total"], &[space, name, container]);
     }
 }
 
 /// A series of each name for each way to combine the values.
-fn add(all: &mut Vec<Labels>, names: &[&str], ways: Ways<'_>) {
+fn add(all: &mut Vec<Labels>, names: &[&str], dimensions: Dimensions<'_>) {
     let mut made = vec![Labels::default()];
-    for (name, values) in ways {
+    for (name, values) in dimensions {
         let with =
             |labels: &Labels| values.iter().map(|v| labels.with(name, v)).collect::<Vec<_>>();
         made = made.iter().flat_map(with).collect();

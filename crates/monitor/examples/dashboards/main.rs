@@ -44,13 +44,13 @@ impl Drop for Prometheus {
 }
 
 /// What one expression took, s.
-struct Took {
+struct Timing {
     query: String,
     ours: f64,
     theirs: f64,
 }
 
-impl Took {
+impl Timing {
     fn ratio(&self) -> f64 {
         self.ours / self.theirs
     }
@@ -126,9 +126,9 @@ fn prometheus(program: &str, dir: &Path) -> Outcome<Prometheus> {
 }
 
 fn wait(at: SocketAddr) -> Outcome<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     while !ask(at, "GET", "/-/ready", &[]).is_ok_and(|(status, _)| status == 200) {
-        if begun.elapsed() > READY_WITHIN {
+        if started.elapsed() > READY_WITHIN {
             return Err(format!("{at} is not ready within {READY_WITHIN:?}"));
         }
         std::thread::sleep(Duration::from_millis(50));
@@ -145,15 +145,15 @@ fn fill(at: SocketAddr, series: &[Labels], end: i64) -> Outcome<()> {
             (first..first + SENT).map(one).collect::<Vec<_>>()
         };
         let all = series.iter().enumerate().map(|(n, labels)| (labels.clone(), samples(n)));
-        let (status, told) = ask(at, "POST", "/api/v1/write", &encode_write_request(all))?;
+        let (status, message) = ask(at, "POST", "/api/v1/write", &encode_write_request(all))?;
         if status != 204 {
-            return Err(format!("writing to {at}: {status}: {told}"));
+            return Err(format!("writing to {at}: {status}: {message}"));
         }
     }
     Ok(())
 }
 
-fn measure(ours: SocketAddr, theirs: SocketAddr, end: i64, part: &str) -> Outcome<Vec<Took>> {
+fn measure(ours: SocketAddr, theirs: SocketAddr, end: i64, part: &str) -> Outcome<Vec<Timing>> {
     let mut all = Vec::new();
     for query in expressions::all().into_iter().filter(|query| query.contains(part)) {
         let escaped: String = query.bytes().map(|b| format!("%{b:02X}")).collect();
@@ -170,10 +170,10 @@ fn measure(ours: SocketAddr, theirs: SocketAddr, end: i64, part: &str) -> Outcom
             // A B B A.
             let order = if round % 2 == 0 { [0, 1] } else { [1, 0] };
             for side in order {
-                let begun = Instant::now();
+                let started = Instant::now();
                 let at = [ours, theirs][side];
                 let (status, body) = ask(at, "POST", "/api/v1/query_range", form.as_bytes())?;
-                best[side] = best[side].min(begun.elapsed().as_secs_f64());
+                best[side] = best[side].min(started.elapsed().as_secs_f64());
                 if status != 200 {
                     return Err(format!("{at}: {query}: {status}: {body}"));
                 }
@@ -183,18 +183,18 @@ fn measure(ours: SocketAddr, theirs: SocketAddr, end: i64, part: &str) -> Outcom
         if found[0] != found[1] {
             return Err(format!("{query}: {} series, Prometheus has {}", found[0], found[1]));
         }
-        all.push(Took { query, ours: best[0], theirs: best[1] });
+        all.push(Timing { query, ours: best[0], theirs: best[1] });
     }
     Ok(all)
 }
 
-fn report(series: usize, mut all: Vec<Took>) {
+fn report(series: usize, mut all: Vec<Timing>) {
     all.sort_by(|a, b| a.ratio().total_cmp(&b.ratio()));
     if all.is_empty() {
-        return eprintln!("no expression has that within it");
+        return eprintln!("no expression matches the filter");
     }
     let at = |part: f64| all[((all.len() - 1) as f64 * part) as usize].ratio();
-    let sum = |of: fn(&Took) -> f64| all.iter().map(of).sum::<f64>();
+    let sum = |of: fn(&Timing) -> f64| all.iter().map(of).sum::<f64>();
     println!(
         "| expressions | series | median | 90 % | worst | all together |\n|---|---|---|---|---|---|"
     );
@@ -214,10 +214,10 @@ fn report(series: usize, mut all: Vec<Took>) {
 
 /// Status and body of an answer. HTTP/1.0: it ends where the connection ends.
 fn ask(at: SocketAddr, method: &str, path: &str, body: &[u8]) -> Outcome<(u16, String)> {
-    let told = |e: std::io::Error| format!("{at}{path}: {e}");
-    let mut stream = TcpStream::connect(at).map_err(told)?;
-    stream.set_nodelay(true).map_err(told)?;
-    stream.set_read_timeout(Some(Duration::from_secs(60))).map_err(told)?;
+    let message = |e: std::io::Error| format!("{at}{path}: {e}");
+    let mut stream = TcpStream::connect(at).map_err(message)?;
+    stream.set_nodelay(true).map_err(message)?;
+    stream.set_read_timeout(Some(Duration::from_secs(60))).map_err(message)?;
     let form = if path.contains("query") { "x-www-form-urlencoded" } else { "x-protobuf" };
     let mut request = format!(
         "{method} {path} HTTP/1.0\r\nHost: {at}\r\nContent-Type: application/{form}\r\nContent-Length: {}\r\n\r\n",
@@ -225,11 +225,11 @@ fn ask(at: SocketAddr, method: &str, path: &str, body: &[u8]) -> Outcome<(u16, S
     )
     .into_bytes();
     request.extend(Bytes::copy_from_slice(body));
-    stream.write_all(&request).map_err(told)?;
+    stream.write_all(&request).map_err(message)?;
     let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).map_err(told)?;
+    stream.read_to_end(&mut answer).map_err(message)?;
     let answer = String::from_utf8_lossy(&answer);
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or("an answer without a head")?;
+    let (head, body) = answer.split_once("\r\n\r\n").ok_or("the response has no header")?;
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
-    Ok((status.ok_or("an answer without a status")?, body.to_owned()))
+    Ok((status.ok_or("the response has no status")?, body.to_owned()))
 }

@@ -214,7 +214,7 @@ impl<'a> Fanout<'a> {
             let length = snap::raw::decompress_len(body).map_err(|e| e.to_string())?;
             if length > DECODED_BYTES_MAX {
                 return Err(format!(
-                    "an answer of {length} bytes; the limit is {DECODED_BYTES_MAX}"
+                    "the response has {length} bytes; the limit is {DECODED_BYTES_MAX}"
                 ));
             }
             let mut memory = Reservation::default();

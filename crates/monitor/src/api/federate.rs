@@ -99,7 +99,7 @@ fn latest_samples(monitor: &Monitor, form: &Params) -> Result<Vec<LatestSample>,
     all.sort_by(|a, b| (a.labels.get(NAME), &a.labels).cmp(&(b.labels.get(NAME), &b.labels)));
     for reason in source.warnings() {
         // The response format cannot carry warnings.
-        tracing::warn!(error = reason, "what is federated lacks what a node has seen");
+        tracing::warn!(error = reason, "federation result is incomplete: a node did not respond");
     }
     Ok(all)
 }
@@ -131,7 +131,7 @@ fn exposed_labels(monitor: &Monitor, labels: &Labels) -> Labels {
 }
 
 fn encode_text(monitor: &Monitor, latest: &[LatestSample]) -> String {
-    let meanings = monitor.metadata();
+    let all_metadata = monitor.metadata();
     let (mut out, mut family) = (String::new(), String::new());
     for LatestSample { labels, at, value } in latest {
         // The text format has no native histograms.
@@ -141,7 +141,7 @@ fn encode_text(monitor: &Monitor, latest: &[LatestSample]) -> String {
             family = name.to_owned();
             // Other OpenMetrics types would make the whole page unparsable.
             let known = ["counter", "gauge", "histogram", "summary"];
-            let kind = meanings.get(name).map(|m| &*m.kind).filter(|k| known.contains(k));
+            let kind = all_metadata.get(name).map(|m| &*m.kind).filter(|k| known.contains(k));
             let _ = writeln!(out, "# TYPE {} {}", legacy_name(name), kind.unwrap_or("untyped"));
         }
         let exposed = exposed_labels(monitor, labels);

@@ -113,7 +113,7 @@ impl Monitor {
                 return text_response(StatusCode::OK, TEXT, "Synod is Healthy.\n".into());
             }
             _ if !self.is_ready() => {
-                let reason = "Service Unavailable: the series' log is being read\n".into();
+                let reason = "Service Unavailable: the series WAL is being replayed\n".into();
                 return text_response(StatusCode::SERVICE_UNAVAILABLE, TEXT, reason);
             }
             "/-/ready" => return text_response(StatusCode::OK, TEXT, "Synod is Ready.\n".into()),
@@ -220,7 +220,7 @@ impl Monitor {
             "local" => true,
             other => {
                 let reason =
-                    format!("invalid parameter \"nodes\": {other:?} is neither all nor local");
+                    format!("invalid parameter \"nodes\": expected all or local, got {other:?}");
                 return Err(ApiError::bad_data(reason));
             }
         };
@@ -233,7 +233,7 @@ impl Monitor {
         let text = form.get("query").unwrap_or_default();
         let need = |time: Option<i64>, name: &str| {
             time.ok_or_else(|| {
-                ApiError::bad_data(format!("invalid parameter {name:?}: it is missing"))
+                ApiError::bad_data(format!("invalid parameter {name:?}: a value is required"))
             })
         };
         let query = if range {
@@ -357,7 +357,7 @@ impl Monitor {
                     serde_json::from_slice(body).map_err(|e| e.to_string())?;
                 match response["data"].take() {
                     serde_json::Value::Array(all) => Ok(all),
-                    _ => Err("an answer without a list".into()),
+                    _ => Err("the response contains no list".into()),
                 }
             },
         );
@@ -456,7 +456,7 @@ const UNIMPLEMENTED_PATHS: [&str; 10] = [
 /// Returns 501 for an unimplemented Prometheus endpoint and 404 for any other path.
 fn not_found(path: &str) -> ApiError {
     if UNIMPLEMENTED_PATHS.contains(&path) {
-        let reason = format!("this part of Prometheus's API is not built: {path}");
+        let reason = format!("this Prometheus API endpoint is not implemented: {path}");
         return ApiError { status: StatusCode::NOT_IMPLEMENTED, kind: "not_implemented", reason };
     }
     ApiError {
@@ -474,7 +474,7 @@ fn url_encode(text: &str) -> String {
 /// Parses another node's response to `/api/v1/metadata`.
 fn parse_metadata(body: &[u8]) -> Result<Vec<(String, MetricMetadata)>, String> {
     let response: serde_json::Value = serde_json::from_slice(body).map_err(|e| e.to_string())?;
-    let data = response["data"].as_object().ok_or("it has no data")?;
+    let data = response["data"].as_object().ok_or("the response has no data")?;
     let text = |m: &serde_json::Value, what: &str| m[what].as_str().unwrap_or_default().to_owned();
     let meta = |(name, all): (&String, &serde_json::Value)| {
         let m = all.get(0)?;

@@ -83,7 +83,7 @@ fn read(monitor: &Monitor, request: &Request<Bytes>) -> Result<Bytes, HttpError>
         count += found.iter().map(Series::weight).sum::<usize>();
         if count > SAMPLES_MAX {
             return Err(bad_request(format!(
-                "the answer would have more than {SAMPLES_MAX} samples"
+                "the response would have more than {SAMPLES_MAX} samples"
             )));
         }
         source.reserve_bytes(encoded_bytes(&found)).map_err(failed)?;
@@ -93,7 +93,7 @@ fn read(monitor: &Monitor, request: &Request<Bytes>) -> Result<Bytes, HttpError>
     let compressed = snap::raw::Encoder::new().compress_vec(&body);
     for reason in source.warnings() {
         // The response format cannot carry warnings.
-        tracing::warn!(error = reason, "what is read lacks what a node has seen");
+        tracing::warn!(error = reason, "remote read result is incomplete: a node did not respond");
     }
     compressed.map(Bytes::from).map_err(|e| (StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
 }
@@ -110,7 +110,7 @@ fn decode_matcher(wire: &LabelMatcher) -> Result<Matcher, String> {
         1 => "!=",
         2 => "=~",
         3 => "!~",
-        other => return Err(format!("matcher type {other} is not known")),
+        other => return Err(format!("unknown matcher type {other}")),
     };
     Matcher::new(&wire.name, op, &wire.value)
 }

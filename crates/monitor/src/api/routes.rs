@@ -60,6 +60,6 @@ pub(crate) fn form_body(request: &Request<Bytes>) -> Result<Bytes, ApiError> {
     Err(ApiError {
         status: StatusCode::UNSUPPORTED_MEDIA_TYPE,
         kind: "bad_data",
-        reason: format!("a body of type {kind:?}: only {FORM} is read"),
+        reason: format!("unsupported content type {kind:?}: use {FORM}"),
     })
 }

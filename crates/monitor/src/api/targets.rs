@@ -20,7 +20,7 @@ impl Monitor {
             "active" => (true, false),
             "dropped" => (false, true),
             "any" => (true, true),
-            other => return Err(ApiError::bad_data(format!("state {other:?} is not known"))),
+            other => return Err(ApiError::bad_data(format!("unknown state {other:?}"))),
         };
         let job = form.get("scrapePool");
         let targets = self.targets();

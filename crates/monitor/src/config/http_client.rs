@@ -28,7 +28,7 @@ pub(super) fn http(
     }
     if let Some(a) = &mut http.authorization {
         if a.r#type.eq_ignore_ascii_case("basic") {
-            return Err("authorization.type: use basic_auth for basic".into());
+            return Err("authorization.type: use basic_auth for basic authentication".into());
         }
         inline_or_file(&a.credentials, &mut a.credentials_file, "authorization.credentials", base)?;
         if a.credentials_ref.0 {
@@ -59,7 +59,9 @@ pub(super) fn with_unsupported_auth(
     let mut wanted = methods.iter().filter(|(_, demanded)| demanded.0).map(|(name, _)| *name);
     if let Some(method) = wanted.next() {
         if others || wanted.next().is_some() {
-            return Err(format!("only one of {method} and other ways to authorise can be used"));
+            return Err(format!(
+                "only one of {method} and the other authentication methods can be used"
+            ));
         }
         http.unsupported_auth = Some(method);
     }
@@ -85,11 +87,13 @@ fn check_tls(tls: &mut Tls, base: &Path) -> Validated<()> {
     inline_or_file(&tls.key, &mut tls.key_file, "tls_config.key", base)?;
     let (cert, key) = (tls.cert.is_empty() && tls.cert_file.is_empty(), &tls.key);
     if cert != (key.is_empty() && tls.key_file.is_empty()) {
-        return Err("tls_config: a certificate needs its key, and a key its certificate".into());
+        return Err(
+            "tls_config: a client certificate and its private key must be set together".into()
+        );
     }
     if !matches!(&*tls.min_version, "" | "TLS10" | "TLS11" | "TLS12" | "TLS13") {
         let version = &tls.min_version;
-        return Err(format!("tls_config.min_version: {version:?} is none of TLS10 to TLS13"));
+        return Err(format!("tls_config.min_version: {version:?} is not one of TLS10 to TLS13"));
     }
     Ok(())
 }
@@ -114,7 +118,7 @@ fn check_oauth2(oauth: &mut OAuth2, base: &Path, ignored: &mut IgnoredFields<'_>
 fn check_proxy(proxy: &Proxy) -> Validated<()> {
     let (url, no) = (!proxy.proxy_url.is_empty(), !proxy.no_proxy.is_empty());
     if proxy.proxy_from_environment && (url || no) {
-        return Err("proxy_from_environment goes with neither proxy_url nor no_proxy".into());
+        return Err("proxy_from_environment cannot be combined with proxy_url or no_proxy".into());
     }
     if no && !url {
         return Err("no_proxy needs proxy_url".into());

@@ -120,11 +120,10 @@ fn check_rule_files(pattern: &str, section: &mut SectionLinter<'_>) {
         Err(reason) => return section.error(format!("rule_files: {reason}")),
     };
     if files.is_empty() {
-        match pattern.contains(['*', '?', '[']) {
-            true => {
-                section.report.warnings.push(format!("rule_files: no file is named {pattern}"));
-            }
-            false => section.error(format!("rule_files: {pattern} is not there")),
+        if pattern.contains(['*', '?', '[']) {
+            section.report.warnings.push(format!("rule_files: no file matches {pattern}"));
+        } else {
+            section.error(format!("rule_files: {pattern} does not exist"));
         }
     }
     for path in files {
@@ -171,7 +170,7 @@ fn check_target_files(pattern: &str, section: &mut SectionLinter<'_>) {
     };
     if files.is_empty() {
         let location = section.location();
-        let warning = format!("{location}.file_sd_configs: no file is named {pattern}");
+        let warning = format!("{location}.file_sd_configs: no file matches {pattern}");
         section.report.warnings.push(warning);
     }
     for path in files {

@@ -67,22 +67,18 @@ pub(super) fn otlp(raw: &yaml::Otlp) -> Validated<OtlpConfig> {
         "UnderscoreEscapingWithoutSuffixes" => (true, false),
         "NoUTF8EscapingWithSuffixes" => (false, true),
         "NoTranslation" => (false, false),
-        other => return Err(format!("otlp.translation_strategy: {other:?} is not known")),
+        other => return Err(format!("otlp.translation_strategy: unknown value {other:?}")),
     };
     let all = raw.promote_all_resource_attributes;
-    let (listed, other, name) = match all {
-        true => {
-            let promoted = &raw.promote_resource_attributes;
-            (&raw.ignore_resource_attributes, promoted, "otlp.promote_resource_attributes")
-        }
-        false => {
-            let ignored = &raw.ignore_resource_attributes;
-            (&raw.promote_resource_attributes, ignored, "otlp.ignore_resource_attributes")
-        }
+    let (promoted, ignored) = (&raw.promote_resource_attributes, &raw.ignore_resource_attributes);
+    let (listed, other, name) = if all {
+        (ignored, promoted, "otlp.promote_resource_attributes")
+    } else {
+        (promoted, ignored, "otlp.ignore_resource_attributes")
     };
     if !other.is_empty() {
-        let goes = if all { "does not go with" } else { "needs" };
-        return Err(format!("{name} {goes} promote_all_resource_attributes"));
+        let relation = if all { "cannot be combined with" } else { "needs" };
+        return Err(format!("{name} {relation} promote_all_resource_attributes"));
     }
     let names: Vec<String> = listed.iter().map(|name| name.trim().to_owned()).collect();
     if names.iter().any(String::is_empty) {

@@ -53,10 +53,10 @@ pub(super) fn check(listed: Option<&[String]>, field: &str) -> Validated<()> {
     for (i, name) in listed.iter().enumerate() {
         if !PROTOCOLS.iter().any(|(known, ..)| known == name) {
             let known = PROTOCOLS.map(|(name, ..)| name).join(", ");
-            return Err(format!("{field}: {name:?} is none of {known}"));
+            return Err(format!("{field}: {name:?} is not one of {known}"));
         }
         if listed[..i].contains(name) {
-            return Err(format!("{field}: {name:?} is there twice"));
+            return Err(format!("{field}: {name:?} is listed twice"));
         }
     }
     Ok(())
@@ -92,10 +92,10 @@ fn escaping<'a>(scrape: &'a Scrape, global: &'a Global) -> Validated<&'a str> {
     let escaping = choice.into_iter().find(|choice| !choice.is_empty()).unwrap_or(default);
     if !ESCAPING_SCHEMES.contains(&escaping) {
         let known = ESCAPING_SCHEMES.join(", ");
-        return Err(format!("metric_name_escaping_scheme: {escaping:?} is none of {known}"));
+        return Err(format!("metric_name_escaping_scheme: {escaping:?} is not one of {known}"));
     }
     if escaping == ALLOW_UTF8 && is_classic {
-        return Err("metric_name_escaping_scheme: allow-utf-8 does not go with a \
+        return Err("metric_name_escaping_scheme: allow-utf-8 cannot be combined with a \
                     metric_name_validation_scheme of legacy"
             .into());
     }
@@ -145,16 +145,16 @@ mod tests {
         for (own, reason) in [
             ("{scrape_protocols: []}", "is empty"),
             ("{scrape_protocols: [PrometheusText]}", "is none of PrometheusProto, "),
-            ("{scrape_protocols: [PrometheusProto, PrometheusProto]}", "is there twice"),
+            ("{scrape_protocols: [PrometheusProto, PrometheusProto]}", "is listed twice"),
             ("{metric_name_validation_scheme: utf}", "neither utf8 nor legacy"),
             ("{metric_name_escaping_scheme: none}", "is none of allow-utf-8"),
             (
                 "{metric_name_validation_scheme: legacy, metric_name_escaping_scheme: allow-utf-8}",
-                "does not go with",
+                "cannot be combined with",
             ),
         ] {
-            let told = of(own, "{}").expect_err(own);
-            assert!(told.contains(reason), "{told}");
+            let message = of(own, "{}").expect_err(own);
+            assert!(message.contains(reason), "{message}");
         }
     }
 }

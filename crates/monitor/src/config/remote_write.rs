@@ -23,7 +23,7 @@ pub(super) fn build_remote_write(
     let version2 = match one.protobuf_message.as_deref() {
         None | Some("prometheus.WriteRequest") => false,
         Some("io.prometheus.write.v2.Request") => true,
-        Some(other) => return Err(format!("protobuf_message: {other:?} is not known")),
+        Some(other) => return Err(format!("protobuf_message: unknown value {other:?}")),
     };
     check_headers(&one.headers)?;
     let methods = [("sigv4", one.sigv4), ("azuread", one.azuread), ("google_iam", one.google_iam)];
@@ -49,14 +49,14 @@ pub(super) fn build_remote_write(
 
 fn build_queue(raw: &yaml::Queue) -> Validated<QueueConfig> {
     let positive = |number: Option<usize>, default: usize, name: &str| match number {
-        Some(0) => Err(format!("queue_config.{name} must be 1 at least")),
+        Some(0) => Err(format!("queue_config.{name} must be at least 1")),
         number => Ok(number.unwrap_or(default)),
     };
     positive(raw.capacity, 1, "capacity")?;
     let max = positive(raw.max_shards, SHARDS_MAX, "max_shards")?;
     let min = positive(raw.min_shards, 1, "min_shards")?;
     if min > max {
-        return Err(format!("queue_config.min_shards is {min}, and max_shards only {max}"));
+        return Err(format!("queue_config.min_shards is {min}, but max_shards is only {max}"));
     }
     let ms = Duration::from_millis;
     let first = duration_or(&raw.min_backoff, "queue_config.min_backoff", ms(30))?;
@@ -101,10 +101,12 @@ fn check_headers(headers: &yaml::Map<String>) -> Validated<()> {
     for name in headers.keys() {
         let lower = name.to_ascii_lowercase();
         if lower == "authorization" {
-            return Err("headers: use basic_auth, authorization or oauth2 to authorise".into());
+            return Err(
+                "headers: use basic_auth, authorization or oauth2 for authentication".into()
+            );
         }
         if FIXED.contains(&&*lower) {
-            return Err(format!("headers: {name:?} is not to be changed"));
+            return Err(format!("headers: {name:?} is reserved and cannot be set"));
         }
     }
     Ok(())

@@ -115,11 +115,14 @@ fn errors_do_not_leak_secrets() {
         "scrape_configs: [{job_name: a, http_sd_configs: [{url: 'htp://u:hush@h/x'}]}]",
         "remote_write: [{url: 'htp://u:hush@h/x'}]",
     ] {
-        let told = parse(text).err().unwrap_or_else(|| panic!("{text} is taken"));
-        assert!(!told.contains("hush"), "{told}");
+        let message = parse(text).err().unwrap_or_else(|| panic!("{text} is taken"));
+        assert!(!message.contains("hush"), "{message}");
     }
-    let told = parse("scrape_configs:\n- job_name: a\n  nonsense: 1\n").err().expect("refused");
-    assert!(told.contains("nonsense") && told.contains('3') && told.len() < 120, "{told}");
+    let message = parse("scrape_configs:\n- job_name: a\n  nonsense: 1\n").err().expect("refused");
+    assert!(
+        message.contains("nonsense") && message.contains('3') && message.len() < 120,
+        "{message}"
+    );
     assert_eq!(redact_url("http://u:p@h:1/x@y"), "http://…@h:1/x@y");
     assert_eq!(redact_url("http://h/x@y"), "http://h/x@y");
     assert_eq!(redact_url("http://[::1]:9/x@y"), "http://[::1]:9/x@y");
@@ -147,29 +150,32 @@ fn config_errors_name_the_invalid_field() {
         ("global: {scrape_interval: soon}".into(), "global.scrape_interval: \"soon\""),
         ("global: {scrape_timeout: soon}".into(), "global.scrape_timeout: \"soon\""),
         ("global: {body_size_limit: 3X}".into(), "global.body_size_limit"),
-        (job("native_histogram_min_bucket_factor: -1"), "is no factor"),
+        (job("native_histogram_min_bucket_factor: -1"), "is out of range"),
         (job("scheme: ftp"), "neither http nor https"),
-        (job("static_configs: [{targets: ['http://a:1']}]"), "is no HOST:PORT"),
+        (job("static_configs: [{targets: ['http://a:1']}]"), "is not HOST:PORT"),
         (job("static_configs: [{targets: a}]"), "line 3"),
         (job("file_sd_configs: [{files: [a.txt]}]"), "must end with"),
-        (job("http_sd_configs: [{url: 'ftp://x/y'}]"), "is no http:// or https:// address"),
+        (job("http_sd_configs: [{url: 'ftp://x/y'}]"), "is not an http:// or https:// URL"),
         (job("dns_sd_configs: [{names: [x], type: A}]"), "need port"),
-        (job("relabel_configs: [{action: x}]"), "relabel_configs[0]: action \"x\""),
+        (job("relabel_configs: [{action: x}]"), "relabel_configs[0]: unknown action \"x\""),
         (job("relabel_configs: [{regex: '(', target_label: x}]"), "pattern \"(\""),
         (job("relabel_configs: [{source_labels: [x]}]"), "needs target_label"),
-        (job("body_size_limit: 3X"), "is no size"),
+        (job("body_size_limit: 3X"), "is not a valid size"),
         (job("bearer_token: x\n  basic_auth: {username: u}"), "only one of"),
         ("scrape_configs: [{scheme: http}]".into(), "scrape_configs[0]: job_name is missing"),
-        ("scrape_configs: [{job_name: a}, {job_name: a}]".into(), "another job of this name"),
+        ("scrape_configs: [{job_name: a}, {job_name: a}]".into(), "used by more than one job"),
         ("remote_write: [{url: x}]".into(), "remote_write[0]: url \"x\""),
         ("alerting: {alertmanagers: [{api_version: v1}]}".into(), "only v2"),
-        (job("scrape_protocols: [Text]"), "scrape_protocols: \"Text\" is none of"),
+        (job("scrape_protocols: [Text]"), "scrape_protocols: \"Text\" is not one of"),
         ("global: {scrape_protocols: []}".into(), "global.scrape_protocols: the list is empty"),
-        ("otlp: {translation_strategy: x}".into(), "otlp.translation_strategy: \"x\""),
+        (
+            "otlp: {translation_strategy: x}".into(),
+            "otlp.translation_strategy: unknown value \"x\"",
+        ),
         ("otlp: {ignore_resource_attributes: [a]}".into(), "needs promote_all_resource_attributes"),
     ] {
-        let told = parse(&text).err().unwrap_or_else(|| panic!("{text} is taken"));
-        assert!(told.contains(why), "{text}:\n{told}");
+        let message = parse(&text).err().unwrap_or_else(|| panic!("{text} is taken"));
+        assert!(message.contains(why), "{text}:\n{message}");
     }
 }
 
@@ -178,7 +184,7 @@ fn config_errors_include_line_and_column() {
     let text = "global:\n  scrape_interval: 10s\nscrape_configs:\n- job_name: shop\n  METHOD\n\
                 - job_name: bank\n  static_configs:\n  - targets: ['a:1', 'b:2']\nremote_write:\n\
                 - url: http://x/y\n  queue_config:\n    OTHER\n";
-    for (method, other, told) in [
+    for (method, other, message) in [
         ("scrape_timeout: 20s", "", "line 5 column 3: scrape_configs[0] (shop): scrape_timeout is"),
         ("scheme: ftp", "", "line 5 column 11: scrape_configs[0] (shop): scheme: \"ftp\""),
         ("relabel_configs: [{regex: x, target_label: y}, {action: cut}]", "", "line 5 column 59: "),
@@ -189,13 +195,13 @@ fn config_errors_include_line_and_column() {
     ] {
         let text = text.replace("METHOD", method).replace("OTHER", other);
         let got = parse(&text).err().unwrap_or_else(|| panic!("{text} is taken"));
-        assert!(got.starts_with(told), "{method}{other}:\n{got}");
+        assert!(got.starts_with(message), "{method}{other}:\n{got}");
     }
     let got = parse("global:\n  scrape_timeout: 2m\n").err().expect("refused");
     assert!(got.starts_with("line 2 column 3: global.scrape_timeout is longer"), "{got}");
     let twice = "scrape_configs:\n- job_name: a\n- scheme: http\n  job_name: a\n";
     let got = parse(twice).err().expect("refused");
-    assert!(got.starts_with("line 4 column 3: scrape_configs[1] (a): job_name: there"), "{got}");
+    assert!(got.starts_with("line 4 column 3: scrape_configs[1] (a): job_name: used"), "{got}");
 }
 
 #[test]
@@ -205,15 +211,15 @@ fn unusable_queue_config_is_rejected() {
         config.map(|config| (config.remote_write[0].queue.clone(), config.ignored))
     };
     for (queue, why) in [
-        ("{max_samples_per_send: 0}", "max_samples_per_send must be 1 at least"),
-        ("{max_shards: 0}", "max_shards must be 1 at least"),
-        ("{min_shards: 0}", "min_shards must be 1 at least"),
-        ("{capacity: 0}", "capacity must be 1 at least"),
-        ("{min_shards: 7, max_shards: 3}", "min_shards is 7, and max_shards only 3"),
+        ("{max_samples_per_send: 0}", "max_samples_per_send must be at least 1"),
+        ("{max_shards: 0}", "max_shards must be at least 1"),
+        ("{min_shards: 0}", "min_shards must be at least 1"),
+        ("{capacity: 0}", "capacity must be at least 1"),
+        ("{min_shards: 7, max_shards: 3}", "min_shards is 7, but max_shards is only 3"),
         ("{min_backoff: 10s}", "max_backoff is shorter than min_backoff"),
     ] {
-        let told = of(queue).expect_err(queue);
-        assert!(told.contains(why), "{told}");
+        let message = of(queue).expect_err(queue);
+        assert!(message.contains(why), "{message}");
     }
     let (queue, ignored) = of("{capacity: 9, min_backoff: 1s, max_backoff: 1s}").expect("right");
     assert_eq!((queue.shards, queue.samples_max), ((1, 50), 2_000));

@@ -115,9 +115,12 @@ fn build_config<'a>(
             base,
             &mut IgnoredFields { section: &location, ignored: &mut ignored },
         );
-        let built = built.and_then(|built| match jobs.iter().any(|j| j.name == built.name) {
-            true => Err("job_name: there is another job of this name".into()),
-            false => Ok(built),
+        let built = built.and_then(|built| {
+            if jobs.iter().any(|j| j.name == built.name) {
+                Err("job_name: used by more than one job".into())
+            } else {
+                Ok(built)
+            }
         });
         jobs.push(built.map_err(|reason| ConfigError { included, section, name, reason })?);
     }
@@ -141,11 +144,13 @@ fn build_config<'a>(
             i,
             &mut IgnoredFields { section: &section, ignored: &mut ignored },
         );
-        let built =
-            built.and_then(|built| match remote_write.iter().any(|r| r.name == built.name) {
-                true => Err(format!("name: there is another of the name {:?}", built.name)),
-                false => Ok(built),
-            });
+        let built = built.and_then(|built| {
+            if remote_write.iter().any(|r| r.name == built.name) {
+                Err(format!("name: {:?} is used more than once", built.name))
+            } else {
+                Ok(built)
+            }
+        });
         remote_write.push(built.map_err(|reason| ConfigError { section, ..reason.into() })?);
     }
     let interval = duration_or(&global.evaluation_interval, "global.evaluation_interval", MINUTE)?;
@@ -282,9 +287,7 @@ fn build_job(
             None
         }
         Some(other) => {
-            return Err(format!(
-                "fallback_scrape_protocol: {other:?} is not one that is read here"
-            ));
+            return Err(format!("fallback_scrape_protocol: {other:?} is not supported"));
         }
     };
     let (accept, protobuf) = protocols::job_accept(scrape, global)?;
@@ -325,7 +328,7 @@ fn max_schema(factor: Option<f64>) -> Validated<Option<i32>> {
     match factor {
         None => Ok(None),
         Some(factor) if factor.is_nan() || factor < 0.0 => {
-            Err(format!("native_histogram_min_bucket_factor: {factor} is no factor"))
+            Err(format!("native_histogram_min_bucket_factor: {factor} is out of range"))
         }
         // Every schema grows by more than 1.
         Some(factor) if factor <= 1.0 => Ok(None),
@@ -372,8 +375,7 @@ fn build_discovery(
         for target in groups.iter().flat_map(|g| &g.targets) {
             if target.contains('/') && !relabelled {
                 return Err(format!(
-                    "static_configs: {target:?} is no HOST:PORT (the path goes to metrics_path, \
-                     the scheme to scheme)"
+                    "static_configs: {target:?} is not HOST:PORT (set the path in metrics_path and the scheme in scheme)"
                 ));
             }
         }
@@ -385,7 +387,7 @@ fn build_discovery(
         }
         for pattern in &file.files {
             if pattern.rsplit_once('/').is_some_and(|(dir, _)| dir.contains('*')) {
-                return Err(format!("file_sd_configs: {pattern:?} has a * in a folder's name"));
+                return Err(format!("file_sd_configs: {pattern:?} has a * in a directory name"));
             }
             let ends = [".yml", ".yaml", ".json", ".YML", ".YAML", ".JSON"];
             let known = ends.iter().any(|e| pattern.ends_with(e));
@@ -433,7 +435,9 @@ fn build_dns(one: &yaml::DnsSd) -> Validated<Discovery> {
         "NS" => DnsRecordType::Ns,
         "SRV" => DnsRecordType::Srv,
         other => {
-            return Err(format!("dns_sd_configs: type {other:?} is none of A, AAAA, MX, NS, SRV"));
+            return Err(format!(
+                "dns_sd_configs: type {other:?} is not one of A, AAAA, MX, NS, SRV"
+            ));
         }
     };
     let port = match (kind, one.port) {
@@ -456,7 +460,7 @@ fn build_alertmanagers(
 ) -> Validated<AlertmanagerConfig> {
     ignored.add(one.ignored());
     if !matches!(one.api_version.as_deref(), None | Some("v2")) {
-        return Err("api_version: only v2 is spoken".into());
+        return Err("api_version: only v2 is supported".into());
     }
     let found = SdConfigs {
         statics: &one.static_configs,
@@ -484,7 +488,7 @@ pub(super) fn relabel_rules(all: &[yaml::Relabel], location: &str) -> Validated<
 
 fn relabel_rule(one: &yaml::Relabel) -> Validated<Rule> {
     let action = one.action.as_deref().unwrap_or("replace");
-    let action = Action::parse(action).ok_or_else(|| format!("action {action:?} is not known"))?;
+    let action = Action::parse(action).ok_or_else(|| format!("unknown action {action:?}"))?;
     let mut rule = Rule::new(action);
     rule.source = one.source_labels.clone();
     rule.target = one.target_label.clone();
@@ -509,7 +513,9 @@ pub(super) fn resolve_path(base: &Path, file: &str) -> String {
 fn parse_duration(text: &Option<String>, name: &str) -> Validated<Option<Duration>> {
     let Some(text) = text else { return Ok(None) };
     let ms = if text == "0" { Some(0) } else { synod_promql::parse_duration(text) };
-    let ms = ms.ok_or_else(|| format!("{name}: {text:?} is no duration (such as 15s or 1m30s)"))?;
+    let ms = ms.ok_or_else(|| {
+        format!("{name}: {text:?} is not a valid duration (such as 15s or 1m30s)")
+    })?;
     Ok(Some(Duration::from_millis(ms.max(0) as u64)))
 }
 
@@ -523,7 +529,9 @@ pub(super) fn duration_or(
 
 fn optional_size(text: &Option<String>, name: &str) -> Validated<Option<u64>> {
     let Some(text) = text else { return Ok(None) };
-    parse_size(text).map(Some).ok_or_else(|| format!("{name}: {text:?} is no size (such as 10MB)"))
+    parse_size(text)
+        .map(Some)
+        .ok_or_else(|| format!("{name}: {text:?} is not a valid size (such as 10MB)"))
 }
 
 /// Returns the default `default` if `length` is zero.
@@ -536,9 +544,10 @@ fn check_label_names<'a>(
     mut names: impl Iterator<Item = &'a String>,
     location: &str,
 ) -> Validated<()> {
-    match names.any(String::is_empty) {
-        true => Err(format!("{location}: a label has no name")),
-        false => Ok(()),
+    if names.any(String::is_empty) {
+        Err(format!("{location}: a label has no name"))
+    } else {
+        Ok(())
     }
 }
 
@@ -576,7 +585,7 @@ pub(super) fn check_url(text: &str) -> Validated<()> {
     let uri: Option<http::Uri> = text.parse().ok();
     match uri.as_ref().and_then(http::Uri::scheme_str) {
         Some("http" | "https") => Ok(()),
-        _ => Err(format!("url {:?} is no http:// or https:// address", redact_url(text))),
+        _ => Err(format!("url {:?} is not an http:// or https:// URL", redact_url(text))),
     }
 }
 

@@ -174,11 +174,12 @@ pub(crate) fn decode(
     while !body.is_empty() {
         let read = MetricFamily::decode_length_delimited(&mut body).map_err(|e| e.to_string())?;
         if read.name.is_empty() {
-            return Err("a family without a name".into());
+            return Err("a metric family has no name".into());
         }
         let kinds = ["counter", "gauge", "summary", "untyped", "histogram"];
         let kind = usize::try_from(read.kind).ok().and_then(|k| kinds.get(k));
-        let kind = kind.ok_or_else(|| format!("{}: type {} is not read", read.name, read.kind))?;
+        let kind =
+            kind.ok_or_else(|| format!("{}: unsupported metric type {}", read.name, read.kind))?;
         let family = all.entry(read.name.clone()).or_default();
         family.kind = (*kind).to_owned();
         family.help = read.help;

@@ -219,7 +219,7 @@ fn notify_peers(monitor: &Monitor, path: &str, families: Option<&[String]>) {
         tracing::warn!(
             path,
             error = warning,
-            "a node may still show what it had of a group pushed here"
+            "cannot remove a pushed group from another node, which may still serve its old samples"
         );
     }
 }
@@ -251,7 +251,7 @@ fn parse_grouping_key(path: &str) -> Result<GroupingKey, String> {
             Some(value) => value,
             // Allow a trailing slash.
             None if name.is_empty() && !labels.is_empty() => break,
-            None => return Err(format!("label {name:?} in the address has no value")),
+            None => return Err(format!("label {name:?} in the URL has no value")),
         };
         let (name, value) = match name.strip_suffix("@base64") {
             Some(name) => (name.to_owned(), base64(value)?),
@@ -260,10 +260,10 @@ fn parse_grouping_key(path: &str) -> Result<GroupingKey, String> {
         let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
             && name.starts_with(|c: char| !c.is_ascii_digit());
         if !plain || name == NAME || name.starts_with("__") {
-            return Err(format!("{name:?} in the address is no name for a label"));
+            return Err(format!("invalid label name {name:?} in the URL"));
         }
         if labels.is_empty() && (name != "job" || value.is_empty()) {
-            return Err("the address must begin with /metrics/job/NAME, the name not empty".into());
+            return Err("the path must begin with /metrics/job/NAME, with a non-empty name".into());
         }
         labels.insert(name, value);
     }
@@ -334,11 +334,11 @@ fn parse_text(text: &str, openmetrics: bool) -> Result<(BTreeMap<String, Family>
         lines.push((parse_labels(line.series)?, line.value));
         Ok(())
     };
-    exposition::parse(text, openmetrics, sample, |keyword, name, says| {
+    exposition::parse(text, openmetrics, sample, |keyword, name, argument| {
         let family = families.entry(name.to_owned()).or_default();
         match keyword {
-            "TYPE" => family.kind = says.to_owned(),
-            "HELP" => family.help = says.to_owned(),
+            "TYPE" => family.kind = argument.to_owned(),
+            "HELP" => family.help = argument.to_owned(),
             _ => {}
         }
     })
@@ -411,7 +411,7 @@ impl Gateway {
         };
         let ended = left(&before.families).difference(&left(&after)).cloned().collect();
         if groups.all.len() >= GROUPS_MAX && !groups.all.contains_key(key) {
-            return Err(format!("there are {GROUPS_MAX} groups already"));
+            return Err(format!("the limit of {GROUPS_MAX} pushed groups is reached"));
         }
         let group = Group { families: after, pushed: now as f64 / 1e3, failed: before.failed };
         groups.all.insert(key.clone(), group);
@@ -435,9 +435,10 @@ impl Gateway {
         let before: Vec<Labels> = group.samples(key).into_iter().map(|(l, _)| l).collect();
         group.families.retain(|name, _| !names.contains(&&**name));
         (group.pushed, group.failed) = (0.0, 0.0);
-        let after: BTreeSet<Labels> = match group.families.is_empty() {
-            true => BTreeSet::new(),
-            false => group.samples(key).into_iter().map(|(l, _)| l).collect(),
+        let after: BTreeSet<Labels> = if group.families.is_empty() {
+            BTreeSet::new()
+        } else {
+            group.samples(key).into_iter().map(|(l, _)| l).collect()
         };
         if group.families.is_empty() {
             groups.all.remove(key);
@@ -475,7 +476,7 @@ impl Gateway {
             Ok(text) => text,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return,
             Err(e) => {
-                return tracing::error!(file = %file.display(), error = %e, "what was pushed cannot be read");
+                return tracing::error!(file = %file.display(), error = %e, "cannot read the file of pushed metrics");
             }
         };
         match Groups::parse_text(&text) {
@@ -490,7 +491,7 @@ impl Gateway {
                         Ok(()) => aside.display().to_string(),
                         Err(e) => format!("it cannot be moved: {e}"),
                     },
-                    "what was pushed is damaged; it is begun anew"
+                    "the file of pushed metrics is corrupt; starting without them"
                 );
             }
         }
@@ -531,11 +532,11 @@ impl Groups {
     }
 
     fn parse_text(text: &str) -> Result<Groups, String> {
-        let (head, json) = text.split_once('\n').ok_or("it has no second line")?;
+        let (head, json) = text.split_once('\n').ok_or("the file is truncated")?;
         let json = json.trim_end_matches('\n');
-        let sum = head.strip_prefix(MAGIC).ok_or("it is of another version")?.trim();
+        let sum = head.strip_prefix(MAGIC).ok_or("unsupported format version")?.trim();
         if u32::from_str_radix(sum, 16) != Ok(synod_base::crc32c(json.as_bytes())) {
-            return Err("its checksum is wrong".into());
+            return Err("checksum mismatch".into());
         }
         let all: Vec<StoredGroup> = serde_json::from_str(json).map_err(|e| e.to_string())?;
         let group = |s: StoredGroup| {
@@ -654,7 +655,7 @@ mod tests {
 
     #[test]
     fn pushed_groups_are_restored_from_file() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join("pushed");
         let key = GroupingKey::from([
             ("job".to_owned(), "a".to_owned()),
@@ -677,6 +678,6 @@ mod tests {
         let back = Gateway::default();
         back.load(&file);
         assert!(held(&back.groups).all.is_empty());
-        assert!(!file.exists() && std::fs::read_dir(dir.path()).expect("a folder").count() == 1);
+        assert!(!file.exists() && std::fs::read_dir(dir.path()).expect("a directory").count() == 1);
     }
 }

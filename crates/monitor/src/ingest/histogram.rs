@@ -89,7 +89,9 @@ fn expand_spans(
     };
     if indices.len() != counts.len() {
         let (named, there) = (indices.len(), counts.len());
-        return Err(InvalidHistogram(format!("spans name {named} buckets, but there are {there}")));
+        return Err(InvalidHistogram(format!(
+            "the spans describe {named} buckets, but {there} were sent"
+        )));
     }
     Ok(indices.into_iter().zip(counts).collect())
 }
@@ -193,7 +195,7 @@ mod tests {
             ..WireHistogram::default()
         };
         assert!(
-            decode_histogram(&bad).expect_err("too few").0.contains("3 buckets, but there are 1")
+            decode_histogram(&bad).expect_err("too few").0.contains("3 buckets, but 1 were sent")
         );
         let many = WireSpan { offset: 0, length: u32::MAX };
         let bad = WireHistogram { positive_spans: vec![many], ..bad };

@@ -74,8 +74,10 @@ pub(crate) fn write(monitor: &Monitor, request: &Request<Bytes>) -> Response<Byt
     let mut response = match &outcome.error {
         None => text_response(StatusCode::NO_CONTENT, TEXT, String::new()),
         Some((status, reason)) => {
-            let reason =
-                format!("{reason} ({} refused in all; the rest was taken)\n", outcome.rejected);
+            let reason = format!(
+                "{reason} ({} refused in total; the others were stored)\n",
+                outcome.rejected
+            );
             text_response(*status, TEXT, reason)
         }
     };
@@ -102,7 +104,9 @@ fn ingest_request(
     let unsupported = |reason: String| (StatusCode::UNSUPPORTED_MEDIA_TYPE, reason);
     let mut parts = kind.split(';').map(str::trim);
     if parts.next() != Some("application/x-protobuf") {
-        return Err(unsupported(format!("{kind:?}: only application/x-protobuf is read")));
+        return Err(unsupported(format!(
+            "unsupported content type {kind:?}: use application/x-protobuf"
+        )));
     }
     let proto = parts.find_map(|p| p.strip_prefix("proto=")).unwrap_or(VERSION1);
     let version2 = match proto {
@@ -112,7 +116,9 @@ fn ingest_request(
     };
     match header(header::CONTENT_ENCODING) {
         None | Some("snappy") => {}
-        Some(other) => return Err(unsupported(format!("{other:?}: only snappy is read"))),
+        Some(other) => {
+            return Err(unsupported(format!("unsupported content encoding {other:?}: use snappy")));
+        }
     }
     // Reject before ingesting anything, so that the sender can retry the request unchanged.
     monitor.check_disk_space(false).map_err(|reason| (StatusCode::SERVICE_UNAVAILABLE, reason))?;
@@ -147,7 +153,7 @@ fn valid_histograms(
     for message in all {
         match histogram::decode_histogram(message) {
             Ok(histogram) => found.push((message.timestamp, histogram)),
-            Err(reason) => outcome.reject(format!("series {labels}: no sound histogram: {reason}")),
+            Err(reason) => outcome.reject(format!("series {labels}: invalid histogram: {reason}")),
         }
     }
     found
@@ -211,7 +217,9 @@ fn decode_v2(
     }
     let expanded = Cell::new(0);
     let symbol = |at: u32| {
-        let found = symbols.get(at as usize).ok_or_else(|| format!("there is no symbol {at}"))?;
+        let found = symbols
+            .get(at as usize)
+            .ok_or_else(|| format!("symbol reference {at} is out of range"))?;
         expanded.set(expanded.get() + found.len() + size_of::<&str>());
         if expanded.get() > EXPANDED_BYTES_MAX {
             return Err(format!("the symbols expand to more than {EXPANDED_BYTES_MAX} bytes"));

@@ -61,9 +61,10 @@ pub(crate) fn handle(monitor: &Monitor, request: &Request<Bytes>) -> Response<By
                 StatusCode::SERVICE_UNAVAILABLE => UNAVAILABLE,
                 _ => INVALID,
             };
-            let body = match json {
-                true => serde_json::json!({"code": code, "message": message}).to_string().into(),
-                false => Status { code, message }.encode_to_vec().into(),
+            let body = if json {
+                serde_json::json!({"code": code, "message": message}).to_string().into()
+            } else {
+                Status { code, message }.encode_to_vec().into()
             };
             (status, body)
         }
@@ -81,18 +82,22 @@ fn export(
     json: bool,
 ) -> Result<Option<PartialSuccess>, (StatusCode, String)> {
     if !json && kind.is_some_and(|k| !k.starts_with("application/x-protobuf")) {
-        let reason = format!("{kind:?}: only application/x-protobuf and application/json are read");
+        let reason = format!(
+            "unsupported content type {kind:?}: use application/x-protobuf or application/json"
+        );
         return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, reason));
     }
     monitor.check_disk_space(false).map_err(|reason| (StatusCode::SERVICE_UNAVAILABLE, reason))?;
     let body = decode_body(request.headers(), request.body(), BODY_BYTES_MAX)?;
-    match json {
-        true => check_text(&body, b"{[,:")?,
-        false => check_protobuf(&body)?,
+    if json {
+        check_text(&body, b"{[,:")?
+    } else {
+        check_protobuf(&body)?
     }
-    let exported = match json {
-        true => otlp_json::read(&body),
-        false => ExportRequest::decode(&*body).map_err(|e| e.to_string()),
+    let exported = if json {
+        otlp_json::read(&body)
+    } else {
+        ExportRequest::decode(&*body).map_err(|e| e.to_string())
     };
     let exported = exported.map_err(|reason| (StatusCode::BAD_REQUEST, reason))?;
     let mut reservation = Reservation::default();
@@ -403,7 +408,9 @@ fn add_metric(monitor: &Monitor, batch: &mut OtlpBatch, base: &BaseLabels, metri
             for _ in &e.data_points {
                 batch.next_point();
                 batch.reject_current(|| {
-                    format!("{name}: exponential histograms of delta temporality are not read")
+                    format!(
+                        "{name}: exponential histograms with delta temporality are not supported"
+                    )
                 });
             }
             return 0;
@@ -498,7 +505,7 @@ fn add_histogram(
     if !point.bucket_counts.is_empty()
         && point.bucket_counts.len() != point.explicit_bounds.len() + 1
     {
-        batch.reject_current(|| format!("{name}: the numbers of buckets and bounds do not fit"));
+        batch.reject_current(|| format!("{name}: the numbers of buckets and bounds do not match"));
         return at;
     }
     let suffixed = |suffix: &str| labels.with(NAME, &format!("{name}{suffix}"));
@@ -572,7 +579,7 @@ impl DeltaSums {
             let oldest = now_ms() - 3_600_000;
             sums.retain(|_, (at, _)| *at > oldest);
             if sums.len() >= DELTA_SERIES_MAX {
-                return Err(format!("there are {DELTA_SERIES_MAX} delta series already"));
+                return Err(format!("the limit of {DELTA_SERIES_MAX} delta series is reached"));
             }
         }
         let (last, sum) = sums.entry(labels.clone()).or_insert((i64::MIN, 0.0));

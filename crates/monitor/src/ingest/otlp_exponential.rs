@@ -57,7 +57,7 @@ pub(crate) struct ExponentialBuckets {
 /// schema.
 pub(crate) fn to_native(point: &ExponentialPoint) -> Result<Histogram, InvalidHistogram> {
     if point.scale < *SCHEMAS.start() || point.scale > 52 {
-        return Err(InvalidHistogram(format!("the scale {} cannot be kept", point.scale)));
+        return Err(InvalidHistogram(format!("unsupported scale {}", point.scale)));
     }
     let buckets = |of: &Option<ExponentialBuckets>| {
         let Some(of) = of else { return Ok(Vec::new()) };
@@ -68,7 +68,7 @@ pub(crate) fn to_native(point: &ExponentialPoint) -> Result<Histogram, InvalidHi
         let first = of.offset.checked_add(1);
         let fits = |first: &i32| first.checked_add(of.bucket_counts.len() as i32).is_some();
         let Some(first) = first.filter(fits) else {
-            return Err(InvalidHistogram("an index overflows".into()));
+            return Err(InvalidHistogram("bucket index overflow".into()));
         };
         let all = (first..).zip(&of.bucket_counts).filter(|(_, count)| **count > 0);
         Ok(all.map(|(index, count)| (index, *count as f64)).collect())
@@ -118,6 +118,6 @@ mod tests {
         assert!(to_native(&point).expect_err("too coarse").0.contains("-5"));
         point.scale = 0;
         point.positive = Some(ExponentialBuckets { offset: i32::MAX, bucket_counts: vec![9] });
-        assert!(to_native(&point).expect_err("no such bucket").0.contains("overflows"));
+        assert!(to_native(&point).expect_err("no such bucket").0.contains("overflow"));
     }
 }

@@ -20,7 +20,7 @@ fn list<T>(of: &Json, name: &str, one: impl Fn(&Json) -> Parsed<T>) -> Parsed<Ve
     match of.get(name) {
         None | Some(Json::Null) => Ok(Vec::new()),
         Some(Json::Array(all)) => all.iter().map(one).collect(),
-        Some(_) => Err(format!("{name} is no list")),
+        Some(_) => Err(format!("{name} is not a list")),
     }
 }
 
@@ -28,12 +28,12 @@ fn string(of: &Json, name: &str) -> Parsed<String> {
     match of.get(name) {
         None | Some(Json::Null) => Ok(String::new()),
         Some(Json::String(text)) => Ok(text.clone()),
-        Some(_) => Err(format!("{name} is no text")),
+        Some(_) => Err(format!("{name} is not a string")),
     }
 }
 
 fn integer<T: std::str::FromStr>(of: &Json, name: &str) -> Parsed<Option<T>> {
-    let bad = || format!("{name} is no whole number that fits");
+    let bad = || format!("{name} is not an integer in the valid range");
     match of.get(name) {
         None | Some(Json::Null) => Ok(None),
         Some(Json::String(text)) => text.parse().map(Some).map_err(|_| bad()),
@@ -44,13 +44,13 @@ fn integer<T: std::str::FromStr>(of: &Json, name: &str) -> Parsed<Option<T>> {
 
 fn double_of(json: &Json, name: &str) -> Parsed<f64> {
     match json {
-        Json::Number(n) => n.as_f64().ok_or_else(|| format!("{name} is no number")),
+        Json::Number(n) => n.as_f64().ok_or_else(|| format!("{name} is not a number")),
         Json::String(text) => match &**text {
             "Infinity" => Ok(f64::INFINITY),
             "-Infinity" => Ok(f64::NEG_INFINITY),
-            text => text.parse().map_err(|_| format!("{name} is no number")),
+            text => text.parse().map_err(|_| format!("{name} is not a number")),
         },
-        _ => Err(format!("{name} is no number")),
+        _ => Err(format!("{name} is not a number")),
     }
 }
 
@@ -115,7 +115,7 @@ fn any_value(json: &Json) -> Parsed<AnyValue> {
         "arrayValue" => Value::Array(ArrayValue { values: list(value, "values", any_value)? }),
         "kvlistValue" => Value::Map(MapValue { values: list(value, "values", key_value)? }),
         "bytesValue" => Value::Text(string(json, kind)?),
-        other => return Err(format!("{other} is no kind of value")),
+        other => return Err(format!("unknown value type {other}")),
     };
     Ok(AnyValue { value: Some(value) })
 }
@@ -189,12 +189,12 @@ fn id(json: &Json, name: &str) -> Parsed<Vec<u8>> {
         digits.and_then(|digits| u8::from_str_radix(digits, 16).ok())
     };
     let bytes: Option<Vec<u8>> = text.as_bytes().chunks(2).map(byte).collect();
-    bytes.ok_or_else(|| format!("{name} is not of hexadecimal digits"))
+    bytes.ok_or_else(|| format!("{name} is not hexadecimal"))
 }
 
 fn bucket_count(json: &Json) -> Parsed<u64> {
     let text = json.as_str().map_or_else(|| json.to_string(), str::to_owned);
-    text.parse().map_err(|_| "bucketCounts: no whole number".to_owned())
+    text.parse().map_err(|_| "bucketCounts: expected integers".to_owned())
 }
 
 fn exponential(json: &Json) -> Parsed<ExponentialPoint> {

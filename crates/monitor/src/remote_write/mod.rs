@@ -273,7 +273,7 @@ pub(crate) async fn manage(monitor: Monitor) {
                         tracing::error!(
                             receiver = settings.name,
                             error = reason,
-                            "nothing is sent"
+                            "remote write is disabled for this receiver"
                         );
                     }
                     continue;

@@ -36,9 +36,10 @@ impl Request {
 
     /// Encodes and compresses the request body.
     pub fn body(&self, version2: bool, metadata: &MetadataMap) -> Bytes {
-        compress(&match version2 {
-            true => encode_v2(&self.series, metadata).encode_to_vec(),
-            false => self.encode_v1().encode_to_vec(),
+        compress(&if version2 {
+            encode_v2(&self.series, metadata).encode_to_vec()
+        } else {
+            self.encode_v1().encode_to_vec()
         })
     }
 
@@ -97,7 +98,7 @@ pub(super) fn wire_type(meta: &MetricMetadata) -> i32 {
 
 /// Builds a 2.0 request. One `TimeSeries` may not hold both floats and histograms, so mixed series
 /// are split.
-fn encode_v2(all: &[(Labels, SeriesData)], meanings: &MetadataMap) -> WriteRequestV2 {
+fn encode_v2(all: &[(Labels, SeriesData)], all_metadata: &MetadataMap) -> WriteRequestV2 {
     let mut numbers: HashMap<String, u32> = HashMap::from([(String::new(), 0)]);
     let mut symbols = vec![String::new()];
     let mut number = |text: &str| {
@@ -120,7 +121,7 @@ fn encode_v2(all: &[(Labels, SeriesData)], meanings: &MetadataMap) -> WriteReque
             timestamp: e.at,
         };
         let exemplars: Vec<ExemplarV2> = exemplars.iter().map(exemplar).collect();
-        let metadata = find_metadata(meanings, labels.get(NAME)).map(|(_, meta)| MetadataV2 {
+        let metadata = find_metadata(all_metadata, labels.get(NAME)).map(|(_, meta)| MetadataV2 {
             kind: wire_type(meta),
             help_ref: number(&meta.help),
             unit_ref: number(&meta.unit),

@@ -174,9 +174,10 @@ impl Sender {
             return None;
         }
         let endpoint = self.endpoint.clone();
-        let metadata = match endpoint.use_v1.load(Ordering::Relaxed) {
-            true => self.due_metadata(&series, &endpoint.monitor.metadata()),
-            false => Vec::new(),
+        let metadata = if endpoint.use_v1.load(Ordering::Relaxed) {
+            self.due_metadata(&series, &endpoint.monitor.metadata())
+        } else {
+            Vec::new()
         };
         Some(Request { series, metadata })
     }
@@ -256,12 +257,12 @@ impl Endpoint {
         loop {
             let sending = self.send(packed.clone(), version2);
             let result = tokio::time::timeout(self.settings.timeout, sending).await;
-            let timed_out = |_| SendOutcome::Retry("no answer in time".into(), None);
+            let timed_out = |_| SendOutcome::Retry("request timed out".into(), None);
             match result.unwrap_or_else(timed_out) {
                 SendOutcome::Accepted => {
                     self.queue.sent.fetch_add(samples, Ordering::Relaxed);
                     if self.failed.swap(false, Ordering::Relaxed) {
-                        tracing::info!(receiver, "takes samples again");
+                        tracing::info!(receiver, "the remote-write receiver accepts samples again");
                     }
                     return;
                 }
@@ -282,7 +283,7 @@ impl Endpoint {
                         tracing::warn!(
                             receiver,
                             error = reason,
-                            "does not know remote-write 2.0: it gets 1.0 until the next start"
+                            "the receiver does not support remote-write 2.0; using 1.0 until the next restart"
                         );
                     }
                     version2 = false;
@@ -294,7 +295,7 @@ impl Endpoint {
                         tracing::warn!(
                             receiver,
                             error = reason,
-                            "does not take samples: trying on"
+                            "cannot send samples to the remote-write receiver; retrying"
                         );
                     }
                     tokio::time::sleep(retry_after.unwrap_or(backoff)).await;
@@ -306,9 +307,10 @@ impl Endpoint {
 
     async fn send(&self, body: Bytes, version2: bool) -> SendOutcome {
         let (proto, version) = if version2 { (VERSION2, "2.0.0") } else { (VERSION1, "0.1.0") };
-        let kind = match version2 {
-            true => format!("application/x-protobuf;proto={proto}"),
-            false => "application/x-protobuf".into(),
+        let kind = if version2 {
+            format!("application/x-protobuf;proto={proto}")
+        } else {
+            "application/x-protobuf".into()
         };
         let mut request = http::Request::post(&*self.settings.url)
             .header(header::CONTENT_TYPE, kind)
@@ -354,7 +356,9 @@ fn classify_response(
     if status.is_success() && version2 && written.iter().all(Option::is_none) {
         // The specification treats this as a 415: a 1.0 receiver saw no known fields and reported
         // success.
-        return SendOutcome::Unsupported(format!("{reason}: it does not say how much it took"));
+        return SendOutcome::Unsupported(format!(
+            "{reason}: the response does not report how many samples were written"
+        ));
     }
     if status.is_success() {
         return SendOutcome::Accepted;

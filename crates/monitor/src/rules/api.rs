@@ -47,7 +47,7 @@ impl RuleFilter {
             "" | "false" | "0" | "f" => Ok(false),
             "true" | "1" | "t" => Ok(true),
             other => Err(ApiError::bad_data(format!(
-                "invalid parameter {name:?}: {other:?} is no boolean"
+                "invalid parameter {name:?}: {other:?} is not a boolean"
             ))),
         };
         let limit = match form.get("group_limit").filter(|l| !l.is_empty()) {
@@ -113,8 +113,9 @@ impl Monitor {
             reached |= filter.next_token.as_deref() == Some(&own);
             let named =
                 |set: &BTreeSet<String>, name: &String| set.is_empty() || set.contains(name);
-            let in_it = named(&filter.groups, &group.name) && named(&filter.files, &group.file);
-            if !reached || !in_it {
+            let is_selected =
+                named(&filter.groups, &group.name) && named(&filter.files, &group.file);
+            if !reached || !is_selected {
                 continue;
             }
             if filter.limit > 0 && shown.len() == filter.limit {
@@ -129,7 +130,7 @@ impl Monitor {
             }
         }
         if !reached {
-            let reason = "the group that it names is not there any more: begin anew";
+            let reason = "the group no longer exists; start again from the first page";
             return Err(ApiError::bad_data(format!("invalid group_next_token: {reason}")));
         }
         let mut out = String::from("{\"groups\":");

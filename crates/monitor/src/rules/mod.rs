@@ -290,7 +290,7 @@ fn restore(monitor: &Monitor, group: &GroupHandle) {
     let how = monitor.0.settings.rules.restore;
     let restored = group.lock().group.restore(now_ms(), &monitor.rule_store(), &how);
     if let Err(reason) = restored {
-        tracing::error!(group = group.name, error = %reason, "states of alerts cannot be restored");
+        tracing::error!(group = group.name, error = %reason, "cannot restore alert states");
     }
 }
 

@@ -255,7 +255,7 @@ impl ReceiverTasks {
                         tracing::error!(
                             url = display_url(&url, &spec.0),
                             error = reason,
-                            "a receiver is not told of alerts"
+                            "cannot set up an alert receiver; it gets no alerts"
                         );
                     }
                     continue;
@@ -322,7 +322,7 @@ fn start_discovery(config: &AlertmanagerConfig, cluster: &ClusterContext) -> Ale
     for discovery in &config.discovery {
         match Discoverer::start(discovery, "alertmanagers", &cluster.registry) {
             Ok(source) => sources.push(source),
-            Err(reason) => tracing::error!(error = reason, "looking for Alertmanagers failed"),
+            Err(reason) => tracing::error!(error = reason, "Alertmanager discovery failed"),
         }
     }
     AlertmanagerSet { config: config.clone(), sources }

@@ -143,7 +143,7 @@ mod tests {
         }
     }
 
-    fn told(known: &mut WebhookState, now: i64, notifications: Vec<Notification>) -> Vec<Value> {
+    fn deliver(known: &mut WebhookState, now: i64, notifications: Vec<Notification>) -> Vec<Value> {
         let messages = known.messages(notifications, now, "http://x");
         messages.iter().map(|(_, m)| serde_json::from_str(m).expect("JSON")).collect()
     }
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn webhook_sends_one_message_per_changed_group() {
         let mut known = WebhookState::default();
-        let first = told(&mut known, 0, vec![notice("a", false), notice("b", false)]);
+        let first = deliver(&mut known, 0, vec![notice("a", false), notice("b", false)]);
         assert_eq!(first.len(), 1);
         let m = &first[0];
         assert_eq!((&m["version"], &m["status"]), (&json!("4"), &json!("firing")));
@@ -162,19 +162,19 @@ mod tests {
         assert_eq!(m["alerts"][0]["endsAt"], NO_TIME);
         assert_eq!(m["alerts"].as_array().map(Vec::len), Some(2));
         // A repeat sends nothing. A resolved alert is sent along with the alerts that still fire.
-        assert!(told(&mut known, 60_000, vec![notice("a", false)]).is_empty());
-        let second = told(&mut known, 61_000, vec![notice("a", true)]);
+        assert!(deliver(&mut known, 60_000, vec![notice("a", false)]).is_empty());
+        let second = deliver(&mut known, 61_000, vec![notice("a", true)]);
         assert_eq!(second[0]["status"], "firing");
         assert_eq!(second[0]["alerts"][0]["status"], "resolved");
         assert_eq!(second[0]["alerts"][0]["endsAt"], "1970-01-01T00:00:02.500Z");
-        let third = told(&mut known, 62_000, vec![notice("a", true), notice("b", true)]);
+        let third = deliver(&mut known, 62_000, vec![notice("a", true), notice("b", true)]);
         assert_eq!(third[0]["status"], "resolved");
         assert_eq!(third[0]["alerts"].as_array().map(Vec::len), Some(1));
-        assert!(told(&mut known, 63_000, vec![notice("b", true)]).is_empty());
+        assert!(deliver(&mut known, 63_000, vec![notice("b", true)]).is_empty());
         // An alert that keeps firing is sent again after the repeat interval.
-        told(&mut known, 70_000, vec![notice("a", false)]);
+        deliver(&mut known, 70_000, vec![notice("a", false)]);
         assert_eq!(
-            told(&mut known, 70_000 + REPEAT_INTERVAL_MS, vec![notice("a", false)]).len(),
+            deliver(&mut known, 70_000 + REPEAT_INTERVAL_MS, vec![notice("a", false)]).len(),
             1
         );
     }

@@ -113,7 +113,7 @@ async fn refresh(
                         tracing::warn!(
                             job,
                             error = reason,
-                            "looking for targets: those known before stay"
+                            "target discovery failed; keeping the previous targets"
                         );
                     }
                     latest.extend(known.remove_entry(&part));
@@ -180,7 +180,7 @@ pub(crate) fn glob(pattern: &str) -> Result<Vec<PathBuf>, String> {
     for path in found {
         all.push(path.map_err(|e| e.to_string())?);
         if all.len() > FILES_MAX {
-            return Err(format!("pattern {pattern:?} names more than {FILES_MAX} files"));
+            return Err(format!("pattern {pattern:?} matches more than {FILES_MAX} files"));
         }
     }
     all.sort();

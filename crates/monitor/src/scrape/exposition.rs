@@ -96,7 +96,7 @@ pub(crate) fn visit<'a>(
     for (number, line) in page.lines().enumerate() {
         let bad = |reason: String| ExpositionError { line: number + 1, reason };
         if ended {
-            return Err(bad("there is more behind # EOF".into()));
+            return Err(bad("unexpected data after # EOF".into()));
         }
         let line = line.trim();
         if let Some(comment) = line.strip_prefix('#') {
@@ -140,18 +140,18 @@ fn parse_line<'a>(
     let parts = if openmetrics { rest.split_once(" # ") } else { None };
     let (rest, exemplar) = parts.map_or((rest, None), |(rest, text)| (rest, Some(text.trim())));
     let mut tokens = rest.split_ascii_whitespace();
-    let value = tokens.next().ok_or_else(|| format!("no value behind {series:?}"))?;
-    let value = parse_float(value).ok_or_else(|| format!("{value:?} is no number"))?;
+    let value = tokens.next().ok_or_else(|| format!("missing value after {series:?}"))?;
+    let value = parse_float(value).ok_or_else(|| format!("{value:?} is not a number"))?;
     let at = match tokens.next() {
         None => None,
         Some(text) if openmetrics => {
-            let seconds: f64 = text.parse().map_err(|_| format!("{text:?} is no time"))?;
+            let seconds: f64 = text.parse().map_err(|_| format!("{text:?} is not a timestamp"))?;
             Some((seconds * 1_000.0).round() as i64)
         }
-        Some(text) => Some(text.parse().map_err(|_| format!("{text:?} is no time"))?),
+        Some(text) => Some(text.parse().map_err(|_| format!("{text:?} is not a timestamp"))?),
     };
     match tokens.next() {
-        Some(more) => Err(format!("{more:?} is too much")),
+        Some(more) => Err(format!("unexpected trailing text {more:?}")),
         None => Ok(SampleLine { series: series.trim_end(), value, at, exemplar }),
     }
 }
@@ -205,7 +205,7 @@ fn series_end(line: &str) -> Result<usize, String> {
             _ => {}
         }
     }
-    Err(if brace { "the braces are not closed".into() } else { "no value".into() })
+    Err(if brace { "the braces are not closed".into() } else { "missing value".into() })
 }
 
 /// Parses the text of a series into labels, including the metric name.
@@ -229,7 +229,7 @@ pub(crate) fn parse_label_pairs(series: &str) -> Result<Vec<(String, String)>, S
     let mut pairs: Vec<(String, String)> = Vec::new();
     if !name.is_empty() {
         if !is_legacy_name(name, true) {
-            return Err(format!("{name:?} is no name without quotes"));
+            return Err(format!("metric name {name:?} must be quoted"));
         }
         pairs.push((NAME.into(), name.into()));
     }
@@ -241,7 +241,7 @@ pub(crate) fn parse_label_pairs(series: &str) -> Result<Vec<(String, String)>, S
             let end = rest.find('=').ok_or_else(|| format!("no \"=\" in {rest:?}"))?;
             let label = rest[..end].trim_end();
             if !is_legacy_name(label, false) {
-                return Err(format!("{label:?} is no label without quotes"));
+                return Err(format!("label name {label:?} must be quoted"));
             }
             (label.to_owned(), &rest[end..])
         };
@@ -255,7 +255,7 @@ pub(crate) fn parse_label_pairs(series: &str) -> Result<Vec<(String, String)>, S
             None => ((NAME.into(), label), after),
         };
         if pair.0.is_empty() || pairs.iter().any(|(n, _)| *n == pair.0) {
-            return Err(format!("label {:?} is empty or there twice", pair.0));
+            return Err(format!("label {:?} is empty or duplicated", pair.0));
         }
         pairs.push(pair);
         let after = after.trim_start();
@@ -266,13 +266,13 @@ pub(crate) fn parse_label_pairs(series: &str) -> Result<Vec<(String, String)>, S
         };
     }
     let named = pairs.iter().any(|(name, value)| name == NAME && !value.is_empty());
-    if named { Ok(pairs) } else { Err("a series without a name".into()) }
+    if named { Ok(pairs) } else { Err("a series has no name".into()) }
 }
 
 /// Parses a quoted string and returns it with the remaining input.
 fn take_quoted(text: &str) -> Result<(String, &str), String> {
     let Some(rest) = text.strip_prefix('"') else {
-        return Err(format!("expected a quoted text at {text:?}"));
+        return Err(format!("expected a quoted string at {text:?}"));
     };
     let (mut out, mut escaped) = (String::new(), false);
     for (at, c) in rest.char_indices() {
@@ -288,7 +288,7 @@ fn take_quoted(text: &str) -> Result<(String, &str), String> {
         }
         escaped = false;
     }
-    Err("a quoted text does not end".into())
+    Err("unterminated quoted string".into())
 }
 
 #[cfg(test)]
@@ -335,15 +335,15 @@ mod tests {
     #[test]
     fn parse_errors_include_the_line_number() {
         for (page, open, line, reason) in [
-            ("a 1\nb x\n", false, 2, "\"x\" is no number"),
+            ("a 1\nb x\n", false, 2, "\"x\" is not a number"),
             ("a{b=\"c\" 1", false, 1, "the braces are not closed"),
-            ("a{b=1} 1", false, 1, "expected a quoted text at \"1\""),
-            ("a{b=\"1\",b=\"2\"} 1", false, 1, "label \"b\" is empty or there twice"),
-            ("1abc 1", false, 1, "\"1abc\" is no name without quotes"),
-            ("foo-bar 2", false, 1, "\"foo-bar\" is no name without quotes"),
-            ("x{1=\"a\"} 1", false, 1, "\"1\" is no label without quotes"),
+            ("a{b=1} 1", false, 1, "expected a quoted string at \"1\""),
+            ("a{b=\"1\",b=\"2\"} 1", false, 1, "label \"b\" is empty or duplicated"),
+            ("1abc 1", false, 1, "metric name \"1abc\" must be quoted"),
+            ("foo-bar 2", false, 1, "metric name \"foo-bar\" must be quoted"),
+            ("x{1=\"a\"} 1", false, 1, "label name \"1\" must be quoted"),
             ("a 1\n", true, 1, "the page does not end with # EOF"),
-            ("a 1 2 3", false, 1, "\"3\" is too much"),
+            ("a 1 2 3", false, 1, "unexpected trailing text \"3\""),
         ] {
             assert_eq!(
                 rows(page, open),

@@ -239,7 +239,7 @@ impl ScrapePool {
         }
         if failed != self.last_error {
             if !failed.is_empty() {
-                tracing::warn!(job = self.job.name, error = failed, "targets are left out");
+                tracing::warn!(job = self.job.name, error = failed, "skipping invalid targets");
             }
             self.last_error = failed;
         }
@@ -378,9 +378,12 @@ fn is_openmetrics(headers: &HeaderMap, fallback: Option<bool>) -> Result<bool, S
         "application/openmetrics-text" => Ok(true),
         "text/plain" => Ok(false),
         _ if fallback.is_some() => Ok(fallback == Some(true)),
-        "" => Err("the page says no content type, and the job no fallback_scrape_protocol".into()),
+        "" => {
+            Err("the response has no content type, and the job has no fallback_scrape_protocol"
+                .into())
+        }
         other => Err(format!(
-            "a page of type {other:?} cannot be read: if it has metrics all the same, give the job \
+            "unsupported content type {other:?}: if the response contains metrics, give the job \
              `fallback_scrape_protocol: PrometheusText0.0.4`"
         )),
     }

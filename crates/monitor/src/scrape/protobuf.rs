@@ -35,7 +35,8 @@ pub(crate) fn read(
         let family = MetricFamily::decode_length_delimited(&mut body).map_err(|e| e.to_string())?;
         let kinds = ["counter", "gauge", "summary", "untyped", "histogram", "gaugehistogram"];
         let kind = usize::try_from(family.kind).ok().and_then(|k| kinds.get(k));
-        let kind = kind.ok_or_else(|| format!("{}: no type {}", family.name, family.kind))?;
+        let kind =
+            kind.ok_or_else(|| format!("{}: unknown metric type {}", family.name, family.kind))?;
         // The text format has no gauge histogram, and a histogram is the closest type.
         let kind = if *kind == "gaugehistogram" { "histogram" } else { kind };
         let help = family.help.replace('\\', "\\\\").replace('\n', "\\n");

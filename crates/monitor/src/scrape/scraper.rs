@@ -216,9 +216,10 @@ impl Scraper {
         let new = self.relabel_new(&rows, &kinds, count)?;
         let mut natives = Vec::with_capacity(page.histograms.len());
         for (row, native) in rows[numbers..].iter().zip(&page.histograms) {
-            natives.push(match self.is_kept(row, &new) {
-                true => limit_resolution(&native.value, &self.target.job.limits)?,
-                false => native.value.clone(),
+            natives.push(if self.is_kept(row, &new) {
+                limit_resolution(&native.value, &self.target.job.limits)?
+            } else {
+                native.value.clone()
             });
         }
         let max = self.target.job.limits.samples;

@@ -98,7 +98,7 @@ impl Target {
         let Some(labels) = relabel(discovered.clone(), &job.relabel) else { return Ok(None) };
         let address = labels.get(ADDRESS);
         if address.is_empty() || address.contains('/') {
-            return Err(format!("target {discovered}: {address:?} is no HOST:PORT"));
+            return Err(format!("target {discovered}: {address:?} is not HOST:PORT"));
         }
         let scheme = labels.get(SCHEME);
         if !matches!(scheme, "http" | "https") {
@@ -113,7 +113,9 @@ impl Target {
         };
         let (interval, timeout) = (time(INTERVAL)?, time(TIMEOUT)?);
         if timeout > interval {
-            return Err(format!("target {discovered}: its time-out is longer than its interval"));
+            return Err(format!(
+                "target {discovered}: the scrape timeout is longer than the interval"
+            ));
         }
         let url = format!("{scheme}://{address}{}", path_and_query(job, &labels));
         let own: Vec<String> = labels

@@ -88,7 +88,7 @@ impl DiskGuard {
         self.level.store(now as u8, Ordering::Relaxed);
         let taken = match now {
             IngestLevel::All => "everything",
-            IngestLevel::ClusterOnly => "what the cluster says of itself",
+            IngestLevel::ClusterOnly => "the cluster's own metrics",
             IngestLevel::Nothing => "nothing",
         };
         if now > before {
@@ -96,14 +96,14 @@ impl DiskGuard {
                 free_bytes = free,
                 reserve_bytes = reserve,
                 taken,
-                "the disk has less free than monitoring leaves to the keyspace: it takes less"
+                "free disk space is below the reserve; limiting the ingestion of samples"
             );
         } else if now < before {
             tracing::info!(
                 free_bytes = free,
                 reserve_bytes = reserve,
                 taken,
-                "the disk has more free again: monitoring takes more"
+                "free disk space has recovered; ingesting more samples"
             );
         }
     }
@@ -131,7 +131,7 @@ impl DiskGuard {
     fn rejection_message(&self) -> String {
         format!(
             "the disk has {} bytes free, and monitoring leaves {} bytes to the keyspace \
-             (monitor-reserve-bytes): samples are taken again when there is more",
+             (monitor-reserve-bytes): ingestion resumes when space is freed",
             self.free.load(Ordering::Relaxed),
             self.reserve()
         )

@@ -140,7 +140,7 @@ impl Shared {
         tracing::error!(
             file = %self.settings.dir.display(),
             error = reason,
-            "the series' log: until it can be written again, series are in memory only"
+            "cannot write the series WAL; new samples are in memory only until it recovers"
         );
         *held(&self.log_error) = Some(reason.to_owned());
     }
@@ -193,12 +193,14 @@ pub(crate) fn recover(shared: &Shared) -> Option<SeriesLog<FileDisk>> {
     }
     let mut spill = ChunkSpiller::open(&shared.settings.dir.join("head"));
     for damage in spill.iter().flat_map(ChunkSpiller::damage) {
-        tracing::warn!(error = %damage, "full chunks in files: what was there comes from the log");
+        tracing::warn!(error = %damage, "a chunk file is corrupt; restoring its samples from the WAL");
     }
     let log = open_log(shared, &mut head, spill.as_mut().ok());
     match spill {
         Ok(spill) => *held(&shared.storage.spill) = Some(spill),
-        Err(e) => tracing::error!(error = %e, "full chunks stay in memory"),
+        Err(e) => {
+            tracing::error!(error = %e, "cannot write chunk files; keeping full chunks in memory")
+        }
     }
     apply_limits(shared, &mut head);
     *shared.head.write().unwrap_or_else(PoisonError::into_inner) = head;
@@ -217,7 +219,7 @@ fn open_blocks(shared: &Shared) {
         }
         Err(e) => {
             let file = dir.display();
-            tracing::error!(%file, error = %e, "no blocks: series are kept for three hours");
+            tracing::error!(%file, error = %e, "cannot open the block directory; series are kept for three hours only");
             *held(&shared.storage.blocks_error) = Some(e.to_string());
         }
     }
@@ -233,7 +235,7 @@ fn apply_limits(shared: &Shared, head: &mut Head) {
         tracing::warn!(
             count,
             limit,
-            "more series are back than there may be: no new one is taken until there are fewer"
+            "the restored series exceed the limit; refusing new series until there are fewer"
         );
     }
 }
@@ -253,24 +255,22 @@ fn open_log(
             let (samples, skipped) = (recovered.samples, recovered.skipped);
             if samples > 0 || skipped > 0 {
                 let in_files = recovered.from_spill;
-                tracing::info!(samples, skipped, in_files, "samples are back");
+                tracing::info!(samples, skipped, in_files, "replayed the series WAL");
             }
             if skipped > 0 {
                 shared.record_skipped(skipped);
-                tracing::warn!(
-                    skipped,
-                    "samples of the series' log were left out: they do not fit"
-                );
+                tracing::warn!(skipped, "skipped invalid samples while replaying the series WAL");
             }
             Ok(log)
         }
         Err(reason @ JournalError::Corrupt { .. }) => {
             let aside = dir.with_extension(format!("damaged-{}", now_ms() / 1_000));
-            quarantine(dir, &aside).map_err(|e| format!("{reason}; nor can it be moved: {e}"))?;
+            quarantine(dir, &aside)
+                .map_err(|e| format!("{reason}; moving it aside also failed: {e}"))?;
             tracing::error!(
                 error = %reason,
                 aside = %aside.display(),
-                "the series' log is damaged; it was moved and a new one begun"
+                "the series WAL is corrupt; moved it aside and started a new one"
             );
             *head = Head::new(limits);
             head.raise_floor(floor);
@@ -334,7 +334,9 @@ impl LogWriter<'_> {
             }
         }
         if self.backlog.iter().map(LogBatch::bytes).sum::<usize>() > BACKLOG_BYTES_MAX {
-            tracing::error!("too much waits for the series' log: a crash would lose it");
+            tracing::error!(
+                "the series WAL backlog is full; a crash would lose the unwritten samples"
+            );
             self.backlog.clear();
             // The dropped batches may have contained series definitions.
             held(&self.shared.log_buffer).redefine_all();
@@ -355,7 +357,7 @@ impl LogWriter<'_> {
         });
         match opened {
             Ok(log) => {
-                tracing::info!("the series' log is tried again");
+                tracing::info!("reopened the series WAL");
                 self.log = Some(log);
                 *held(&self.shared.log_error) = None;
             }
@@ -368,8 +370,7 @@ impl LogWriter<'_> {
 fn describe_log_error(e: &JournalError) -> String {
     match e {
         JournalError::Io { operation, file, source } => format!(
-            "{operation} {file}: {source}; it is tried again, and what is taken until then is in memory \
-             alone"
+            "{operation} {file}: {source}; retrying, and new samples are in memory only until then"
         ),
         other => other.to_string(),
     }
@@ -407,7 +408,7 @@ pub(crate) fn block_loop(shared: &Shared, stop: &Receiver<()>) {
             }
             Err(BlockError::Stopped) => return,
             Err(reason) => {
-                tracing::error!(error = %reason, "the series' blocks: nothing is lost, it is tried again");
+                tracing::error!(error = %reason, "block maintenance failed; no data is lost, retrying");
                 *held(&shared.storage.blocks_error) = Some(reason.to_string());
                 failed_at = Some(Instant::now());
             }
@@ -431,7 +432,7 @@ fn spill(shared: &Shared) {
         && let Some(spill) = &mut *held(&shared.storage.spill)
         && let Err(e) = spill.run(&shared.head)
     {
-        tracing::debug!(error = %e, "full chunks stay in memory");
+        tracing::debug!(error = %e, "cannot write chunk files; keeping full chunks in memory");
     }
 }
 

@@ -38,9 +38,8 @@ pub(crate) fn explain_rejection(reason: &AppendError, at: i64, now: i64, newest:
         return reason.to_string();
     }
     format!(
-        "{reason}: there are samples of {ahead} s ahead of this node's clock, which was ahead then, or is \
-         behind now; check it. What comes until then is taken if monitor-out-of-order-s, or \
-         out_of_order_time_window, is longer than that"
+        "{reason}: stored samples are {ahead} s ahead of this node's clock. Check the clock, or set \
+         monitor-out-of-order-s or out_of_order_time_window above that difference"
     )
 }
 

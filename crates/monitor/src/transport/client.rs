@@ -39,7 +39,7 @@ impl Client {
     /// unsupported authentication method.
     pub fn new(http: &Http) -> Result<Client, String> {
         if let Some(method) = http.unsupported_auth {
-            return Err(format!("{method} is not built, and without it nothing is asked"));
+            return Err(format!("{method} is not supported, so no request is sent"));
         }
         let proxies = Proxies::new(&http.proxy)?;
         let oauth = http.oauth2.as_ref().map(OAuth::new).transpose()?;
@@ -149,7 +149,7 @@ pub(crate) fn base64(text: String) -> String {
 
 pub(crate) fn sensitive_header(value: &str) -> Result<HeaderValue, String> {
     let mut value = HeaderValue::try_from(value)
-        .map_err(|_| "a header's value has bytes that headers cannot have".to_owned())?;
+        .map_err(|_| "a header value contains invalid bytes".to_owned())?;
     value.set_sensitive(true);
     Ok(value)
 }
@@ -226,7 +226,7 @@ async fn read_body(
         Err(e) if e.is::<http_body_util::LengthLimitError>() => {
             Err(format!("body size limit exceeded: more than {limit} bytes"))
         }
-        Err(e) => Err(format!("reading the answer: {}", error_chain(&*e))),
+        Err(e) => Err(format!("cannot read the response: {}", error_chain(&*e))),
     }
 }
 
@@ -236,7 +236,7 @@ fn tls_config(settings: &Tls) -> Result<ClientConfig, String> {
         "" | "TLS10" | "TLS11" | "TLS12" => rustls::ALL_VERSIONS,
         "TLS13" => &[&rustls::version::TLS13],
         other => {
-            return Err(format!("min_version: {other:?} is none of TLS10, TLS11, TLS12, TLS13"));
+            return Err(format!("min_version: {other:?} is not one of TLS10, TLS11, TLS12, TLS13"));
         }
     };
     let builder = ClientConfig::builder_with_provider(provider.clone())
@@ -265,12 +265,14 @@ fn tls_config(settings: &Tls) -> Result<ClientConfig, String> {
             let chain = parse_certificates(&cert, &origin)?;
             let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
             let key =
-                key.map_err(|_| format!("{key_origin} has no key in PEM that can be used"))?;
+                key.map_err(|_| format!("{key_origin} contains no usable PEM private key"))?;
             let own =
                 synod_tls::certified_key(chain, &key).map_err(|e| format!("{origin}: {e}"))?;
             Ok(builder.with_client_cert_resolver(own))
         }
-        _ => Err("tls_config: a certificate needs its key, and a key its certificate".into()),
+        _ => {
+            Err("tls_config: a client certificate and its private key must be set together".into())
+        }
     }
 }
 
@@ -288,6 +290,6 @@ fn read_pem(text: &str, file: &str) -> Result<Option<(String, String)>, String> 
 
 fn parse_certificates(text: &str, origin: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-    let all = all.map_err(|_| format!("{origin} has a damaged certificate: it must be PEM"))?;
+    let all = all.map_err(|_| format!("{origin} contains an invalid PEM certificate"))?;
     if all.is_empty() { Err(format!("{origin} holds no certificate")) } else { Ok(all) }
 }

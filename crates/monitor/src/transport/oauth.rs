@@ -75,10 +75,10 @@ impl OAuth {
             }
         }
         if !response.status().is_success() {
-            return Err(format!("oauth2: the token's server answered {}", response.status()));
+            return Err(format!("oauth2: the token endpoint returned {}", response.status()));
         }
         let token: TokenResponse = serde_json::from_slice(response.body())
-            .map_err(|_| "oauth2: the token's server answered no token".to_owned())?;
+            .map_err(|_| "oauth2: the token endpoint returned no token".to_owned())?;
         let kind = match &*token.token_type {
             "" => "Bearer",
             kind if kind.eq_ignore_ascii_case("bearer") => "Bearer",
@@ -99,7 +99,7 @@ impl OAuth {
         let request = self.token_request(in_body)?;
         // Boxed because `Client::send` and this function are mutually recursive.
         let response = Box::pin(self.0.client.send(request, RESPONSE_BYTES_MAX)).await;
-        response.map_err(|reason| format!("oauth2: asking for a token: {reason}"))
+        response.map_err(|reason| format!("oauth2: token request failed: {reason}"))
     }
 
     fn token_request(&self, in_body: bool) -> Result<Request<Bytes>, String> {

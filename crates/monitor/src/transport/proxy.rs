@@ -37,12 +37,12 @@ impl Proxies {
             let url = &*settings.proxy_url;
             if !SCHEMES.iter().any(|scheme| url.starts_with(scheme)) {
                 let known = SCHEMES.join(", ");
-                return Err(format!("proxy_url: what proxies are reached by is one of {known}"));
+                return Err(format!("proxy_url: the scheme must be one of {known}"));
             }
             let matcher = Matcher::builder().all(url).no(&*settings.no_proxy).build();
             let any = Uri::from_static("http://synod.invalid/");
             if settings.no_proxy.is_empty() && matcher.intercept(&any).is_none() {
-                return Err("proxy_url names no host".into());
+                return Err("proxy_url has no host".into());
             }
             matcher
         } else if settings.proxy_from_environment {

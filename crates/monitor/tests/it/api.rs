@@ -74,7 +74,7 @@ impl Sends for Fixture {
 }
 
 /// Writes ten minutes of two counters, one sample every 15 seconds.
-async fn fill(door: &Fixture) -> i64 {
+async fn fill(fixture: &Fixture) -> i64 {
     let end = now_ms() / 1_000 * 1_000;
     let samples = |each: f64| -> Vec<(i64, f64)> {
         (0..=40).map(|i| (end - (40 - i) * 15_000, i as f64 * each)).collect()
@@ -83,25 +83,26 @@ async fn fill(door: &Fixture) -> i64 {
         series(&[("__name__", "requests_total"), ("code", "200")], &samples(30.0)),
         series(&[("__name__", "requests_total"), ("code", "500")], &samples(3.0)),
     ];
-    assert_eq!(door.write(all).await, (StatusCode::NO_CONTENT, String::new()));
+    assert_eq!(fixture.write(all).await, (StatusCode::NO_CONTENT, String::new()));
     end
 }
 
 #[tokio::test]
 async fn grafana_requests_get_the_expected_responses() {
-    let door = Fixture::open("");
-    let end = fill(&door).await / 1_000;
+    let fixture = Fixture::open("");
+    let end = fill(&fixture).await / 1_000;
     // Grafana's data source health check.
-    let (status, sum) = door.post("/api/v1/query", &[("query", "1+1"), ("time", "4")]).await;
-    let told = "{\"status\":\"success\",\"data\":{\"resultType\":\"scalar\",\"result\":[4,\"2\"]}}";
-    assert_eq!((status, &*sum), (StatusCode::OK, told));
-    let (_, info) = door.get("/api/v1/status/buildinfo").await;
+    let (status, sum) = fixture.post("/api/v1/query", &[("query", "1+1"), ("time", "4")]).await;
+    let reported =
+        "{\"status\":\"success\",\"data\":{\"resultType\":\"scalar\",\"result\":[4,\"2\"]}}";
+    assert_eq!((status, &*sum), (StatusCode::OK, reported));
+    let (_, info) = fixture.get("/api/v1/status/buildinfo").await;
     assert!(info["data"]["version"].is_string() && info["data"]["features"].is_null(), "{info}");
 
     let (start, end) = ((end - 60).to_string(), end.to_string());
     let range =
         [("query", "rate(requests_total[1m])"), ("start", &start), ("end", &end), ("step", "15")];
-    let (status, text) = door.post("/api/v1/query_range", &range).await;
+    let (status, text) = fixture.post("/api/v1/query_range", &range).await;
     assert_eq!(status, StatusCode::OK, "{text}");
     // Clients read the type before the result.
     assert!(text.find("resultType") < text.find("\"result\""), "{text}");
@@ -112,30 +113,30 @@ async fn grafana_requests_get_the_expected_responses() {
     let rate: f64 = found[0]["values"][4][1].as_str().expect("a text").parse().expect("a number");
     assert!((rate - 2.0).abs() < 1e-9, "{rate}");
 
-    let (_, names) = door.get("/api/v1/labels").await;
+    let (_, names) = fixture.get("/api/v1/labels").await;
     assert_eq!(names["data"], json!(["__name__", "code"]));
-    let (_, codes) = door.get("/api/v1/label/code/values?match%5B%5D=requests_total").await;
+    let (_, codes) = fixture.get("/api/v1/label/code/values?match%5B%5D=requests_total").await;
     assert_eq!(codes["data"], json!(["200", "500"]));
-    let (_, some) = door.get("/api/v1/label/code/values?limit=1").await;
+    let (_, some) = fixture.get("/api/v1/label/code/values?limit=1").await;
     assert_eq!(some["data"], json!(["200"]));
-    let (_, found) = door.get("/api/v1/series?match[]=%7Bcode=~%225..%22%7D").await;
+    let (_, found) = fixture.get("/api/v1/series?match[]=%7Bcode=~%225..%22%7D").await;
     assert_eq!(found["data"], json!([{"__name__": "requests_total", "code": "500"}]));
     for (path, empty) in [
         ("/api/v1/rules", json!({"groups": []})),
         ("/api/v1/alerts", json!({"alerts": []})),
         ("/api/v1/metadata", json!({})),
     ] {
-        assert_eq!(door.get(path).await.1["data"], empty, "{path}");
+        assert_eq!(fixture.get(path).await.1["data"], empty, "{path}");
     }
-    let stats = door.get("/api/v1/status/tsdb").await.1;
+    let stats = fixture.get("/api/v1/status/tsdb").await.1;
     assert_eq!(stats["data"]["headStats"]["numSeries"], 2);
 }
 
 #[tokio::test]
 async fn query_response_includes_warnings() {
-    let door = Fixture::open("");
-    fill(&door).await;
-    let (_, answer) = door.get("/api/v1/query?query=quantile(2,requests_total)").await;
+    let fixture = Fixture::open("");
+    fill(&fixture).await;
+    let (_, answer) = fixture.get("/api/v1/query?query=quantile(2,requests_total)").await;
     assert_eq!(
         answer["warnings"],
         json!(["PromQL warning: quantile value should be between 0 and 1, got 2 (1:10)"])
@@ -143,17 +144,17 @@ async fn query_response_includes_warnings() {
     assert_eq!(answer["infos"], Value::Null);
     // At most ten warnings are returned.
     let calls: Vec<String> = (0..12).map(|_| "quantile(2,requests_total)".to_owned()).collect();
-    let (_, answer) = door.get(&format!("/api/v1/query?query={}", calls.join("%2B"))).await;
-    let told = answer["warnings"].as_array().expect("warnings");
-    assert_eq!((told.len(), &told[10]), (11, &json!("2 more warning annotations omitted")));
-    let (_, answer) = door.get("/api/v1/format_query?query=sum(a)by(b)%2B1").await;
+    let (_, answer) = fixture.get(&format!("/api/v1/query?query={}", calls.join("%2B"))).await;
+    let reported = answer["warnings"].as_array().expect("warnings");
+    assert_eq!((reported.len(), &reported[10]), (11, &json!("2 more warning annotations omitted")));
+    let (_, answer) = fixture.get("/api/v1/format_query?query=sum(a)by(b)%2B1").await;
     assert_eq!(answer["data"], "sum by (b) (a) + 1");
 }
 
 #[tokio::test]
 async fn errors_have_status_type_and_message() {
-    let door = Fixture::open("");
-    let end = fill(&door).await / 1_000;
+    let fixture = Fixture::open("");
+    let end = fill(&fixture).await / 1_000;
     let kind = |v: &Value| v["errorType"].as_str().unwrap_or_default().to_owned();
     for (path, status, expected, words) in [
         ("/api/v1/query?query=sum(", 400, "bad_data", "1:5: parse error"),
@@ -164,17 +165,17 @@ async fn errors_have_status_type_and_message() {
         ("/api/v1/series", 400, "bad_data", "match[]"),
         ("/api/v1/nowhere", 404, "not_found", "/api/v1/nowhere"),
         ("/api/v1/parse_query?query=sum(", 400, "bad_data", "\"query\": 1:5: parse error"),
-        ("/api/v1/status/walreplay", 501, "not_implemented", "not built"),
+        ("/api/v1/status/walreplay", 501, "not_implemented", "not implemented"),
         ("/api/v1/admin/tsdb/delete_series", 501, "not_implemented", "not built"),
     ] {
-        let (got, value) = door.get(path).await;
+        let (got, value) = fixture.get(path).await;
         let why = value["error"].as_str().unwrap_or_default();
         assert_eq!((got.as_u16(), &*kind(&value)), (status, expected), "{path}: {value}");
         assert!(why.contains(words), "{path}: {why}");
     }
     let twice = "requests_total * on() group_left() requests_total";
     let (status, text) =
-        door.post("/api/v1/query", &[("query", twice), ("time", &end.to_string())]).await;
+        fixture.post("/api/v1/query", &[("query", twice), ("time", &end.to_string())]).await;
     assert_eq!(status, StatusCode::UNPROCESSABLE_ENTITY);
     assert!(
         text.contains("\"errorType\":\"execution\"") && text.contains("many-to-many"),
@@ -184,16 +185,16 @@ async fn errors_have_status_type_and_message() {
 
 #[tokio::test]
 async fn format_query_and_parse_query_handle_expressions() {
-    let door = Fixture::open("");
+    let fixture = Fixture::open("");
     let query = "sum by(job)(rate(up{a=\"b\"}[5m]))>1";
-    let (_, laid_out) = door.post("/api/v1/format_query", &[("query", query)]).await;
-    let laid_out: Value = serde_json::from_str(&laid_out).expect("JSON");
-    assert_eq!(laid_out["data"], "sum by (job) (rate(up{a=\"b\"}[5m])) > 1");
-    let (status, posted) = door.post("/api/v1/parse_query", &[("query", query)]).await;
+    let (_, formatted) = fixture.post("/api/v1/format_query", &[("query", query)]).await;
+    let formatted: Value = serde_json::from_str(&formatted).expect("JSON");
+    assert_eq!(formatted["data"], "sum by (job) (rate(up{a=\"b\"}[5m])) > 1");
+    let (status, posted) = fixture.post("/api/v1/parse_query", &[("query", query)]).await;
     assert_eq!(status, StatusCode::OK);
     let posted: Value = serde_json::from_str(&posted).expect("JSON");
     let (_, got) =
-        door.get("/api/v1/parse_query?query=sum+by(job)(rate(up{a=%22b%22}[5m]))%3E1").await;
+        fixture.get("/api/v1/parse_query?query=sum+by(job)(rate(up{a=%22b%22}[5m]))%3E1").await;
     assert_eq!((&got, &got["status"]), (&posted, &"success".into()));
     let tree = &got["data"];
     assert_eq!((&tree["type"], &tree["op"]), (&"binaryExpr".into(), &">".into()));
@@ -204,39 +205,39 @@ async fn format_query_and_parse_query_handle_expressions() {
 
 #[tokio::test]
 async fn remote_write_accepts_or_rejects_with_a_reason() {
-    let door = Fixture::open("");
+    let fixture = Fixture::open("");
     let now = now_ms();
     let one = |at: i64, value: f64| vec![series(&[("__name__", "m"), ("a", "b")], &[(at, value)])];
-    assert_eq!(door.write(one(now, 1.0)).await.0, StatusCode::NO_CONTENT);
+    assert_eq!(fixture.write(one(now, 1.0)).await.0, StatusCode::NO_CONTENT);
     // A retry, as after a lost response.
-    assert_eq!(door.write(one(now, 1.0)).await.0, StatusCode::NO_CONTENT);
+    assert_eq!(fixture.write(one(now, 1.0)).await.0, StatusCode::NO_CONTENT);
     for (all, words) in [
         (one(now, 2.0), "duplicate sample"),
         (one(now - 1, 1.0), "out of order sample"),
         (one(now + 3_600_000, 1.0), "too far in the future"),
         (vec![series(&[("a", "b")], &[(now, 1.0)])], "has no name"),
     ] {
-        let (status, why) = door.write(all).await;
+        let (status, why) = fixture.write(all).await;
         assert!(status == StatusCode::BAD_REQUEST && why.contains(words), "{status} {why}");
     }
     let newer = [("content-type", "application/x-protobuf;proto=io.prometheus.write.v9.Request")];
-    let answer = door.send(Method::POST, "/api/v1/write", &newer, Vec::new()).await;
+    let answer = fixture.send(Method::POST, "/api/v1/write", &newer, Vec::new()).await;
     assert_eq!(answer.status(), StatusCode::UNSUPPORTED_MEDIA_TYPE);
-    let garbage = door.send(Method::POST, "/api/v1/write", &[], vec![0xff; 40]).await;
+    let garbage = fixture.send(Method::POST, "/api/v1/write", &[], vec![0xff; 40]).await;
     assert_eq!(garbage.status(), StatusCode::BAD_REQUEST);
     // A body whose declared size exceeds the limit is not decompressed.
     let huge =
-        door.send(Method::POST, "/api/v1/write", &[], vec![0xff, 0xff, 0xff, 0xff, 0x0f]).await;
+        fixture.send(Method::POST, "/api/v1/write", &[], vec![0xff, 0xff, 0xff, 0xff, 0x0f]).await;
     assert_eq!(huge.status(), StatusCode::PAYLOAD_TOO_LARGE);
 }
 
 #[tokio::test]
 async fn written_samples_survive_restart() {
-    let mut door = Fixture::open("");
-    let end = (fill(&door).await / 1_000).to_string();
+    let mut fixture = Fixture::open("");
+    let end = (fill(&fixture).await / 1_000).to_string();
     let ask = [("query", "sum(requests_total)"), ("time", &*end)];
-    let before = door.post("/api/v1/query", &ask).await;
+    let before = fixture.post("/api/v1/query", &ask).await;
     assert!(before.1.contains("\"1320\""), "{}", before.1);
-    door.restart();
-    assert_eq!(door.post("/api/v1/query", &ask).await, before);
+    fixture.restart();
+    assert_eq!(fixture.post("/api/v1/query", &ask).await, before);
 }

@@ -5,19 +5,19 @@ use crate::common::Fixture;
 use http::{Method, StatusCode};
 use std::io::Write;
 
-async fn push(door: &Fixture, path: &str, encoding: &str, body: Vec<u8>) -> StatusCode {
+async fn push(fixture: &Fixture, path: &str, encoding: &str, body: Vec<u8>) -> StatusCode {
     let headers = [("content-encoding", encoding)];
-    door.send(Method::PUT, path, &headers, body).await.status()
+    fixture.send(Method::PUT, path, &headers, body).await.status()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn empty_label_value_creates_a_distinct_group() {
-    let mut door = Fixture::open("");
+    let mut fixture = Fixture::open("");
     let (with, without) = ("/metrics/job/a/zone@base64/=", "/metrics/job/a");
-    assert_eq!(push(&door, without, "", b"x 1\n".to_vec()).await, StatusCode::OK);
-    assert_eq!(push(&door, with, "", b"y 2\n".to_vec()).await, StatusCode::OK);
+    assert_eq!(push(&fixture, without, "", b"x 1\n".to_vec()).await, StatusCode::OK);
+    assert_eq!(push(&fixture, with, "", b"y 2\n".to_vec()).await, StatusCode::OK);
     for _ in 0..2 {
-        let (_, listed) = door.get("/api/v1/metrics").await;
+        let (_, listed) = fixture.get("/api/v1/metrics").await;
         let labels: Vec<String> = listed["data"]
             .as_array()
             .expect("a list")
@@ -25,19 +25,19 @@ async fn empty_label_value_creates_a_distinct_group() {
             .map(|group| group["labels"].to_string())
             .collect();
         assert_eq!(labels, ["{\"job\":\"a\",\"zone\":\"\"}", "{\"job\":\"a\"}"]);
-        door.sees("x", &[("{\"__name__\":\"x\",\"job\":\"a\"}", "1")]).await;
-        door.sees("y", &[("{\"__name__\":\"y\",\"job\":\"a\"}", "2")]).await;
+        fixture.wait_for_result("x", &[("{\"__name__\":\"x\",\"job\":\"a\"}", "1")]).await;
+        fixture.wait_for_result("y", &[("{\"__name__\":\"y\",\"job\":\"a\"}", "2")]).await;
         // Both groups are persisted.
-        door.restart();
+        fixture.restart();
     }
-    assert_eq!(door.send(Method::DELETE, with, &[], "").await.status(), StatusCode::ACCEPTED);
-    door.sees("y", &[]).await;
-    door.sees("x", &[("{\"__name__\":\"x\",\"job\":\"a\"}", "1")]).await;
+    assert_eq!(fixture.send(Method::DELETE, with, &[], "").await.status(), StatusCode::ACCEPTED);
+    fixture.wait_for_result("y", &[]).await;
+    fixture.wait_for_result("x", &[("{\"__name__\":\"x\",\"job\":\"a\"}", "1")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pushes_may_be_compressed() {
-    let door = Fixture::open("");
+    let fixture = Fixture::open("");
     let text = b"packed 7\n";
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), Default::default());
     gzip.write_all(text).expect("in memory");
@@ -50,33 +50,35 @@ async fn pushes_may_be_compressed() {
     ];
     for (encoding, body) in bodies {
         let path = format!("/metrics/job/{encoding}");
-        assert_eq!(push(&door, &path, encoding, body).await, StatusCode::OK, "{encoding}");
-        door.sees(&format!("sum(packed{{job=\"{encoding}\"}})"), &[("{}", "7")]).await;
+        assert_eq!(push(&fixture, &path, encoding, body).await, StatusCode::OK, "{encoding}");
+        fixture
+            .wait_for_result(&format!("sum(packed{{job=\"{encoding}\"}})"), &[("{}", "7")])
+            .await;
     }
-    let odd = push(&door, "/metrics/job/br", "br", text.to_vec()).await;
+    let odd = push(&fixture, "/metrics/job/br", "br", text.to_vec()).await;
     assert_eq!(odd, StatusCode::UNSUPPORTED_MEDIA_TYPE);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn inconsistent_push_records_failure_but_malformed_does_not() {
-    let door = Fixture::open("");
+    let fixture = Fixture::open("");
     let failed = |job: &str| format!("count(push_failure_time_seconds{{job=\"{job}\"}} > 0)");
     let put = async |job: &str, body: &str| {
-        push(&door, &format!("/metrics/job/{job}"), "", body.as_bytes().to_vec()).await
+        push(&fixture, &format!("/metrics/job/{job}"), "", body.as_bytes().to_vec()).await
     };
     assert_eq!(put("old", "x 1\n").await, StatusCode::OK);
     for malformed in ["x y\n", "1x 1\n", "x{ 1\n"] {
         assert_eq!(put("old", malformed).await, StatusCode::BAD_REQUEST);
         assert_eq!(put("new", malformed).await, StatusCode::BAD_REQUEST);
     }
-    assert!(door.query(&failed("old")).await.is_empty());
-    assert!(door.query("{job=\"new\"}").await.is_empty());
+    assert!(fixture.query(&failed("old")).await.is_empty());
+    assert!(fixture.query("{job=\"new\"}").await.is_empty());
     for (job, unfit) in
         [("old", "x 1 1234\n"), ("new", "x 1\nx 2\n"), ("third", "# TYPE x counter\nx 1\n")]
     {
         assert_eq!(put(job, unfit).await, StatusCode::BAD_REQUEST);
-        door.sees(&failed(job), &[("{}", "1")]).await;
+        fixture.wait_for_result(&failed(job), &[("{}", "1")]).await;
     }
     // Previously pushed metrics are unchanged.
-    door.sees("sum(x)", &[("{}", "1")]).await;
+    fixture.wait_for_result("sum(x)", &[("{}", "1")]).await;
 }

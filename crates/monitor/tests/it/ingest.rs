@@ -18,55 +18,64 @@ fn text(body: &Bytes) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn group_is_pushed_replaced_persisted_and_deleted() {
-    let mut door = Fixture::open("");
-    let push = async |door: &Fixture, method: Method, path: &str, body: &'static str| {
-        let answer = door.send(method, path, &[], body).await;
+    let mut fixture = Fixture::open("");
+    let push = async |fixture: &Fixture, method: Method, path: &str, body: &'static str| {
+        let answer = fixture.send(method, path, &[], body).await;
         (answer.status(), text(answer.body()))
     };
     let at = "/metrics/job/batch/instance/a";
-    assert_eq!(push(&door, Method::PUT, at, PUSH).await, (StatusCode::OK, String::new()));
+    assert_eq!(push(&fixture, Method::PUT, at, PUSH).await, (StatusCode::OK, String::new()));
     let done = "{\"__name__\":\"done\",\"instance\":\"a\",\"job\":\"batch\",\"l\":\"1\"}";
-    door.sees("done", &[(done, "3")]).await;
-    door.sees(
-        "took_count",
-        &[("{\"__name__\":\"took_count\",\"instance\":\"a\",\"job\":\"batch\"}", "2")],
-    )
-    .await;
-    door.sees("count(time() - push_time_seconds{job=\"batch\"} < 60)", &[("{}", "1")]).await;
-    door.sees("sum(push_failure_time_seconds)", &[("{}", "0")]).await;
+    fixture.wait_for_result("done", &[(done, "3")]).await;
+    fixture
+        .wait_for_result(
+            "took_count",
+            &[("{\"__name__\":\"took_count\",\"instance\":\"a\",\"job\":\"batch\"}", "2")],
+        )
+        .await;
+    fixture
+        .wait_for_result("count(time() - push_time_seconds{job=\"batch\"} < 60)", &[("{}", "1")])
+        .await;
+    fixture.wait_for_result("sum(push_failure_time_seconds)", &[("{}", "0")]).await;
     // POST replaces only metrics with the same names.
-    let (status, _) = push(&door, Method::POST, at, "# TYPE done counter\ndone{l=\"2\"} 4\n").await;
+    let (status, _) =
+        push(&fixture, Method::POST, at, "# TYPE done counter\ndone{l=\"2\"} 4\n").await;
     assert_eq!(status, StatusCode::OK);
-    door.sees("sum by (l) (done)", &[("{\"l\":\"2\"}", "4")]).await;
-    door.sees("count(took_sum)", &[("{}", "1")]).await;
+    fixture.wait_for_result("sum by (l) (done)", &[("{\"l\":\"2\"}", "4")]).await;
+    fixture.wait_for_result("count(took_sum)", &[("{}", "1")]).await;
     // An invalid push returns an error, is recorded as a failure and changes no metrics.
     for (body, why) in [
         ("done 1 1234\n", "must not have timestamps"),
         ("done 1\ndone 2\n", "is pushed twice"),
-        ("done x\n", "is no number"),
+        ("done x\n", "is not a number"),
     ] {
-        let (status, told) = push(&door, Method::PUT, at, body).await;
+        let (status, reported) = push(&fixture, Method::PUT, at, body).await;
         assert_eq!(status, StatusCode::BAD_REQUEST);
-        assert!(told.contains(why), "{told}");
+        assert!(reported.contains(why), "{reported}");
     }
-    let (status, told) =
-        push(&door, Method::PUT, "/metrics/job/other", "# TYPE done gauge\ndone 1\n").await;
-    assert!(status == StatusCode::BAD_REQUEST && told.contains("in another group"), "{told}");
-    door.sees("count(push_failure_time_seconds{job=\"batch\"} > 0)", &[("{}", "1")]).await;
-    door.sees("sum by (l) (done)", &[("{\"l\":\"2\"}", "4")]).await;
+    let (status, reported) =
+        push(&fixture, Method::PUT, "/metrics/job/other", "# TYPE done gauge\ndone 1\n").await;
+    assert!(
+        status == StatusCode::BAD_REQUEST && reported.contains("in another group"),
+        "{reported}"
+    );
+    fixture
+        .wait_for_result("count(push_failure_time_seconds{job=\"batch\"} > 0)", &[("{}", "1")])
+        .await;
+    fixture.wait_for_result("sum by (l) (done)", &[("{\"l\":\"2\"}", "4")]).await;
     // An acknowledged push is on disk, so it survives a restart.
-    door.restart();
-    let again = door;
+    fixture.restart();
+    let again = fixture;
     let done = "# TYPE other counter\nother 1\n";
     assert_eq!(push(&again, Method::POST, at, done).await.0, StatusCode::OK);
-    again.sees("sum by (l) (done)", &[("{\"l\":\"2\"}", "4")]).await;
-    again.sees("sum(other)", &[("{}", "1")]).await;
+    again.wait_for_result("sum by (l) (done)", &[("{\"l\":\"2\"}", "4")]).await;
+    again.wait_for_result("sum(other)", &[("{}", "1")]).await;
     assert_eq!(push(&again, Method::DELETE, at, "").await.0, StatusCode::ACCEPTED);
-    again.sees("{job=\"batch\"}", &[]).await;
+    again.wait_for_result("{job=\"batch\"}", &[]).await;
     // An empty PUT clears the group but keeps its push timestamps.
     assert_eq!(push(&again, Method::PUT, "/metrics/job/x", "y 1\n").await.0, StatusCode::OK);
     assert_eq!(push(&again, Method::PUT, "/metrics/job/x", "").await.0, StatusCode::OK);
-    again.sees("count({job=\"x\"})", &[("{}", "2")]).await;
+    again.wait_for_result("count({job=\"x\"})", &[("{}", "2")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -84,15 +93,18 @@ async fn go_client_protobuf_push_is_accepted() {
     let mut body = vec![family.len() as u8];
     body.extend(&family);
     let kind = "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited";
-    let door = Fixture::open("");
-    let answer = door.send(Method::PUT, "/metrics/job/go", &[("content-type", kind)], body).await;
+    let fixture = Fixture::open("");
+    let answer =
+        fixture.send(Method::PUT, "/metrics/job/go", &[("content-type", kind)], body).await;
     assert_eq!(answer.status(), StatusCode::OK, "{}", text(answer.body()));
-    door.sees("c", &[("{\"__name__\":\"c\",\"job\":\"go\",\"l\":\"v\"}", "2.5")]).await;
+    fixture
+        .wait_for_result("c", &[("{\"__name__\":\"c\",\"job\":\"go\",\"l\":\"v\"}", "2.5")])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn otlp_json_is_ingested_and_deltas_accumulate() {
-    let door = Fixture::open("");
+    let fixture = Fixture::open("");
     let now = now_ms() as u64 * 1_000_000;
     let attribute = |k: &str, v: &str| json!({"key": k, "value": {"stringValue": v}});
     let body = |at: u64| {
@@ -124,16 +136,16 @@ async fn otlp_json_is_ingested_and_deltas_accumulate() {
     };
     let json = [("content-type", "application/json")];
     let answer =
-        door.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body(now - 2_000_000)).await;
+        fixture.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body(now - 2_000_000)).await;
     assert_eq!(answer.status(), StatusCode::OK);
-    let told = text(answer.body());
+    let reported = text(answer.body());
     assert!(
-        told.contains("\"rejectedDataPoints\":\"1\"") && told.contains("exponential"),
-        "{told}"
+        reported.contains("\"rejectedDataPoints\":\"1\"") && reported.contains("exponential"),
+        "{reported}"
     );
     let base = "\"instance\":\"i1\",\"job\":\"eu/shop\"";
     let is = async |query: &str, labels: String, value: &str| {
-        door.sees(query, &[(&format!("{{{labels}}}"), value)]).await;
+        fixture.wait_for_result(query, &[(&format!("{{{labels}}}"), value)]).await;
     };
     is(
         "http_requests_total",
@@ -152,10 +164,10 @@ async fn otlp_json_is_ingested_and_deltas_accumulate() {
     is("sum(histogram_count(native_seconds))", String::new(), "6").await;
     is("histogram_fraction(1, 2, sum(native_seconds))", String::new(), "0.5").await;
     // Later deltas are added. A repeated one is rejected.
-    let again = door.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body(now)).await;
+    let again = fixture.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body(now)).await;
     assert_eq!(again.status(), StatusCode::OK);
     is("sum(delta_total)", String::new(), "4").await;
-    let old = door.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body(now)).await;
+    let old = fixture.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body(now)).await;
     assert!(text(old.body()).contains("not later than the one before"), "{old:?}");
     is("sum(delta_total)", String::new(), "4").await;
     for (kind, body, status) in [
@@ -166,14 +178,14 @@ async fn otlp_json_is_ingested_and_deltas_accumulate() {
         ("application/x-protobuf", "", StatusCode::OK),
     ] {
         let headers = [("content-type", kind)];
-        let answer = door.send(Method::POST, "/api/v1/otlp/v1/metrics", &headers, body).await;
+        let answer = fixture.send(Method::POST, "/api/v1/otlp/v1/metrics", &headers, body).await;
         assert_eq!(answer.status(), status, "{kind} {body}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn otlp_counts_rejected_points_and_stores_exemplars() {
-    let door = Fixture::open("");
+    let fixture = Fixture::open("");
     let now = now_ms() as u64;
     let host = json!({"key": "host.name", "value": {"stringValue": "h"}});
     let service = json!({"key": "service.name", "value": {"stringValue": "s"}});
@@ -195,11 +207,11 @@ async fn otlp_counts_rejected_points_and_stores_exemplars() {
     ]);
     let json = [("content-type", "application/json")];
     let send = async |body: String| {
-        let answer = door.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body).await;
+        let answer = fixture.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body).await;
         (answer.status(), text(answer.body()))
     };
     assert_eq!(send(body(now, exemplars)).await, (StatusCode::OK, "{}".into()));
-    let (_, found) = door.get("/api/v1/query_exemplars?query=took_bucket").await;
+    let (_, found) = fixture.get("/api/v1/query_exemplars?query=took_bucket").await;
     let of = |le: &str| {
         let all = found["data"].as_array().expect("a list");
         let series = all.iter().find(|s| s["seriesLabels"]["le"] == le);
@@ -210,9 +222,12 @@ async fn otlp_counts_rejected_points_and_stores_exemplars() {
     assert_eq!(of("+Inf")[0]["labels"], json!({"trace_id": "ff", "a": "y"}), "{found}");
     // An out-of-order point counts as one rejection, however many series it has. The resource's
     // info series does not count.
-    let (status, told) = send(body(now - 60_000, json!([]))).await;
+    let (status, reported) = send(body(now - 60_000, json!([]))).await;
     assert_eq!(status, StatusCode::OK);
-    assert!(told.contains("\"rejectedDataPoints\":\"1\"") && told.contains("out of"), "{told}");
+    assert!(
+        reported.contains("\"rejectedDataPoints\":\"1\"") && reported.contains("out of"),
+        "{reported}"
+    );
     let (status, _) = send(body(now, json!([{"traceId": "5"}]))).await;
     assert_eq!(status, StatusCode::BAD_REQUEST);
     let only_older_info = json!({"resourceMetrics": [{"resource": {"attributes": [host, service]},
@@ -248,7 +263,7 @@ struct Sample {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn remote_write_2_reports_written_sample_count() {
-    let door = Fixture::open("");
+    let fixture = Fixture::open("");
     let headers = [
         ("content-type", "application/x-protobuf;proto=io.prometheus.write.v2.Request"),
         ("content-encoding", "snappy"),
@@ -260,7 +275,7 @@ async fn remote_write_2_reports_written_sample_count() {
         let series = Series2 { labels_refs: refs.to_vec(), samples: samples.collect() };
         let body = Request2 { symbols, timeseries: vec![series] }.encode_to_vec();
         let body = snap::raw::Encoder::new().compress_vec(&body).expect("compressed");
-        let answer = door.send(Method::POST, "/api/v1/write", &headers, body).await;
+        let answer = fixture.send(Method::POST, "/api/v1/write", &headers, body).await;
         let count = answer.headers().get("x-prometheus-remote-write-samples-written");
         let count = count.and_then(|c| c.to_str().ok()).unwrap_or("none").to_owned();
         (answer.status(), count, text(answer.body()))
@@ -268,18 +283,18 @@ async fn remote_write_2_reports_written_sample_count() {
     let all = [1, 2, 3, 4];
     let (status, count, _) = send(symbols.clone(), &all, &[now - 2_000, now - 1_000]).await;
     assert_eq!((status, &*count), (StatusCode::NO_CONTENT, "2"));
-    door.sees("w", &[("{\"__name__\":\"w\",\"l\":\"v\"}", "1.5")]).await;
+    fixture.wait_for_result("w", &[("{\"__name__\":\"w\",\"l\":\"v\"}", "1.5")]).await;
     // The sample too far in the future is rejected, and the other is accepted.
     let (status, count, why) = send(symbols.clone(), &all, &[now, now + 3_600_000]).await;
     assert_eq!((status, &*count), (StatusCode::BAD_REQUEST, "1"));
     assert!(why.contains("too far in the future"), "{why}");
     for (symbols, refs, why) in [
         (symbols.clone(), &[1u32, 2, 3][..], "without a value"),
-        (symbols.clone(), &[1, 9], "there is no symbol 9"),
+        (symbols.clone(), &[1, 9], "symbol reference 9 is out of range"),
         (vec!["x".into()], &[], "symbols[0]"),
     ] {
-        let (status, _, told) = send(symbols, refs, &[now]).await;
-        assert!(status == StatusCode::BAD_REQUEST && told.contains(why), "{told}");
+        let (status, _, reported) = send(symbols, refs, &[now]).await;
+        assert!(status == StatusCode::BAD_REQUEST && reported.contains(why), "{reported}");
     }
 }
 
@@ -321,7 +336,7 @@ struct Metadata1 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn remote_write_1_stores_metadata_and_rejects_duplicate_labels() {
-    let door = Fixture::open("");
+    let fixture = Fixture::open("");
     let series = |labels: &[(&str, &str)]| Series1 {
         labels: labels
             .iter()
@@ -342,13 +357,13 @@ async fn remote_write_1_stores_metadata_and_rejects_duplicate_labels() {
         }],
     };
     let body = snap::raw::Encoder::new().compress_vec(&request.encode_to_vec()).expect("packed");
-    let answer = door.send(Method::POST, "/api/v1/write", &[], body).await;
+    let answer = fixture.send(Method::POST, "/api/v1/write", &[], body).await;
     let why = text(answer.body());
     assert_eq!(answer.status(), StatusCode::BAD_REQUEST, "{why}");
     assert!(why.contains("a series of \"bad\" has two labels \"a\""), "{why}");
-    door.sees("good", &[("{\"__name__\":\"good\",\"a\":\"1\"}", "2.5")]).await;
-    door.sees("bad", &[]).await;
-    let known = text(door.send(Method::GET, "/api/v1/metadata", &[], "").await.body());
+    fixture.wait_for_result("good", &[("{\"__name__\":\"good\",\"a\":\"1\"}", "2.5")]).await;
+    fixture.wait_for_result("bad", &[]).await;
+    let known = text(fixture.send(Method::GET, "/api/v1/metadata", &[], "").await.body());
     let wanted = r#""good":[{"type":"gauge","help":"What is good.","unit":""}]"#;
     assert!(known.contains(wanted), "{known}");
 }
@@ -356,21 +371,21 @@ async fn remote_write_1_stores_metadata_and_rejects_duplicate_labels() {
 /// Alerts link to this path.
 #[tokio::test(flavor = "multi_thread")]
 async fn graph_link_redirects_to_the_query_result() {
-    let door = Fixture::open("");
-    let answer = door.send(Method::GET, "/graph?g0.expr=up+%3D%3D+0&g0.tab=1", &[], "").await;
+    let fixture = Fixture::open("");
+    let answer = fixture.send(Method::GET, "/graph?g0.expr=up+%3D%3D+0&g0.tab=1", &[], "").await;
     assert_eq!(answer.status(), StatusCode::FOUND);
     let to = answer.headers()["location"].to_str().expect("text").to_owned();
-    let shown = text(door.send(Method::GET, &to, &[], "").await.body());
+    let shown = text(fixture.send(Method::GET, &to, &[], "").await.body());
     assert!(shown.contains(r#""status":"success""#), "{to}: {shown}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn federation_and_remote_read_serve_stored_series() {
-    let door = Fixture::open("global: {external_labels: {region: eu}}\n");
-    let push = door.send(Method::PUT, "/metrics/job/x", &[], PUSH).await;
+    let fixture = Fixture::open("global: {external_labels: {region: eu}}\n");
+    let push = fixture.send(Method::PUT, "/metrics/job/x", &[], PUSH).await;
     assert_eq!(push.status(), StatusCode::OK);
     let match_ = "match%5B%5D=%7Bjob%3D%22x%22%7D&match%5B%5D=done";
-    let page = door.send(Method::GET, &format!("/federate?{match_}"), &[], "").await;
+    let page = fixture.send(Method::GET, &format!("/federate?{match_}"), &[], "").await;
     assert_eq!(page.headers()["content-type"], "text/plain; version=0.0.4; charset=utf-8");
     let page = text(page.body());
     let line = page.lines().find(|l| l.starts_with("done{")).expect("a line");
@@ -378,41 +393,41 @@ async fn federation_and_remote_read_serve_stored_series() {
     assert_eq!(page.matches("# TYPE done counter").count(), 1);
     // Types and names that another Prometheus could not parse are converted.
     let odd = "# TYPE st stateset\nst 1\n{\"with.dots\",\"l.x\"=\"v\"} 2\n";
-    let push = door.send(Method::PUT, "/metrics/job/odd", &[], odd).await;
+    let push = fixture.send(Method::PUT, "/metrics/job/odd", &[], odd).await;
     assert_eq!(push.status(), StatusCode::OK, "{}", text(push.body()));
     let path = "/federate?match%5B%5D=%7Bjob%3D%22odd%22%7D";
-    let page = text(door.send(Method::GET, path, &[], "").await.body());
+    let page = text(fixture.send(Method::GET, path, &[], "").await.body());
     assert!(page.contains("# TYPE st untyped\n"), "{page}");
     assert!(page.contains("with_dots{job=\"odd\",l_x=\"v\""), "{page}");
-    let bad = door.send(Method::GET, "/federate?match%5B%5D=%7B", &[], "").await;
+    let bad = fixture.send(Method::GET, "/federate?match%5B%5D=%7B", &[], "").await;
     assert_eq!(bad.status(), StatusCode::BAD_REQUEST);
     let body = snap::raw::Encoder::new().compress_vec(b"\x0a\x00").expect("compressed");
-    let answer = door.send(Method::POST, "/api/v1/read", &[], body).await;
+    let answer = fixture.send(Method::POST, "/api/v1/read", &[], body).await;
     assert_eq!(answer.status(), StatusCode::OK);
     assert_eq!(answer.headers()["content-encoding"], "snappy");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pushed_groups_are_listed_and_wiped() {
-    let door = Fixture::open("");
+    let fixture = Fixture::open("");
     let page = "# HELP took Seconds.\n# TYPE took histogram\ntook_bucket{le=\"1\"} 2\n\
                 took_bucket{le=\"+Inf\"} 3\ntook_sum 4.5\ntook_count 3\nn 7\n";
-    let answer = door.send(Method::PUT, "/metrics/job/a/zone/x", &[], page.to_owned()).await;
+    let answer = fixture.send(Method::PUT, "/metrics/job/a/zone/x", &[], page.to_owned()).await;
     assert_eq!(answer.status(), StatusCode::OK, "{answer:?}");
-    let (_, listed) = door.get("/api/v1/metrics").await;
+    let (_, listed) = fixture.get("/api/v1/metrics").await;
     let (group, labels) = (&listed["data"][0], json!({"job": "a", "zone": "x"}));
     assert_eq!((&group["labels"], &group["last_push_successful"]), (&labels, &json!(true)));
     let took =
         json!([{"labels": labels, "buckets": {"1": "2", "+Inf": "3"}, "sum": "4.5", "count": "3"}]);
-    let told = (&group["took"]["type"], &group["took"]["help"], &group["took"]["metrics"]);
-    assert_eq!(told, (&json!("HISTOGRAM"), &json!("Seconds."), &took), "{listed}");
+    let reported = (&group["took"]["type"], &group["took"]["help"], &group["took"]["metrics"]);
+    assert_eq!(reported, (&json!("HISTOGRAM"), &json!("Seconds."), &took), "{listed}");
     let n = json!([{"labels": labels, "value": "7"}]);
     assert_eq!((&group["n"]["type"], &group["n"]["metrics"]), (&json!("UNTYPED"), &n), "{listed}");
     assert!(group["push_time_seconds"]["metrics"][0]["value"].is_string(), "{listed}");
-    let (_, status) = door.get("/api/v1/status").await;
+    let (_, status) = fixture.get("/api/v1/status").await;
     assert!(status["data"]["start_time"].is_string(), "{status}");
-    let wiped = door.send(Method::PUT, "/api/v1/admin/wipe", &[], String::new()).await;
+    let wiped = fixture.send(Method::PUT, "/api/v1/admin/wipe", &[], String::new()).await;
     assert_eq!(wiped.status(), StatusCode::ACCEPTED);
-    assert_eq!(door.get("/api/v1/metrics").await.1["data"], json!([]));
-    door.sees("n", &[]).await;
+    assert_eq!(fixture.get("/api/v1/metrics").await.1["data"], json!([]));
+    fixture.wait_for_result("n", &[]).await;
 }

@@ -62,12 +62,12 @@ async fn resource_attributes_are_promoted_as_configured() {
             ),
         ),
     ] {
-        let door = Fixture::open(&format!("otlp: {otlp}\n"));
+        let fixture = Fixture::open(&format!("otlp: {otlp}\n"));
         let headers = [("content-type", "application/json")];
-        let answer = door.send(Method::POST, PATH, &headers, body()).await;
+        let answer = fixture.send(Method::POST, PATH, &headers, body()).await;
         assert_eq!((answer.status(), &answer.body()[..]), (StatusCode::OK, &b"{}"[..]));
         let value = if query == "target_info" { "1" } else { "7" };
-        door.sees(query, &[(&format!("{{{labels}}}"), value)]).await;
+        fixture.wait_for_result(query, &[(&format!("{{{labels}}}"), value)]).await;
     }
 }
 
@@ -82,9 +82,9 @@ struct Status {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_use_the_content_type_of_the_request() {
-    let door = Fixture::open("");
+    let fixture = Fixture::open("");
     let send = async |kind: &'static str, body: &'static str| {
-        let answer = door.send(Method::POST, PATH, &[("content-type", kind)], body).await;
+        let answer = fixture.send(Method::POST, PATH, &[("content-type", kind)], body).await;
         assert_eq!(answer.status(), StatusCode::BAD_REQUEST);
         assert_eq!(answer.headers()["content-type"], kind);
         answer.into_body()

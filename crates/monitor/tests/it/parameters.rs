@@ -14,7 +14,7 @@ use synod_testkit::scaled;
 const TRUNCATED: &str = "results truncated due to limit";
 
 /// Writes 20 series with five samples each, one second apart.
-async fn fill(door: &Fixture) -> i64 {
+async fn fill(fixture: &Fixture) -> i64 {
     let end = now_ms() / 1_000 * 1_000;
     let series = |n: i64| {
         let labels = Labels::new([("__name__", "m"), ("n", &*format!("{n:02}"))]);
@@ -22,19 +22,19 @@ async fn fill(door: &Fixture) -> i64 {
     };
     let kind = [("content-type", "application/x-protobuf")];
     let body = encode_write_request((0..20).map(series));
-    let answer = door.send(Method::POST, "/api/v1/write", &kind, body).await;
+    let answer = fixture.send(Method::POST, "/api/v1/write", &kind, body).await;
     assert_eq!(answer.status(), StatusCode::NO_CONTENT);
     end / 1_000
 }
 
 #[tokio::test]
 async fn query_returns_stats_on_request() {
-    let door = Fixture::open("");
-    let end = fill(&door).await;
-    let (_, answer) = door.get(&format!("/api/v1/query?query=m&time={end}")).await;
+    let fixture = Fixture::open("");
+    let end = fill(&fixture).await;
+    let (_, answer) = fixture.get(&format!("/api/v1/query?query=m&time={end}")).await;
     assert_eq!(answer["data"]["stats"], Value::Null);
     let samples = async |path: String| {
-        let (status, answer) = door.get(&path).await;
+        let (status, answer) = fixture.get(&path).await;
         assert_eq!(status, StatusCode::OK, "{answer}");
         let stats = &answer["data"]["stats"];
         let names = [
@@ -61,8 +61,8 @@ async fn query_returns_stats_on_request() {
 
 #[tokio::test]
 async fn limit_truncates_results_with_a_warning() {
-    let door = Fixture::open("");
-    let end = fill(&door).await;
+    let fixture = Fixture::open("");
+    let end = fill(&fixture).await;
     let range = format!("start={}&end={end}&step=1", end - 2);
     for path in [
         format!("/api/v1/query?query=m&time={end}"),
@@ -72,7 +72,7 @@ async fn limit_truncates_results_with_a_warning() {
         "/api/v1/label/n/values?x=1".into(),
     ] {
         let of = async |limit: &str| {
-            let (status, answer) = door.get(&format!("{path}&limit={limit}")).await;
+            let (status, answer) = fixture.get(&format!("{path}&limit={limit}")).await;
             let data = &answer["data"];
             let all = data["result"].as_array().or(data.as_array()).map(Vec::len);
             let warned = answer["warnings"] == json!([TRUNCATED]);
@@ -90,7 +90,7 @@ async fn limit_truncates_results_with_a_warning() {
 
 #[tokio::test]
 async fn invalid_method_path_or_content_type_is_rejected() {
-    let door = Fixture::open("");
+    let fixture = Fixture::open("");
     for (method, path, allow) in [
         (Method::DELETE, "/api/v1/query", "GET, POST"),
         (Method::POST, "/api/v1/targets", "GET"),
@@ -101,24 +101,24 @@ async fn invalid_method_path_or_content_type_is_rejected() {
         (Method::GET, "/metrics/job/j", "PUT, POST, DELETE"),
         (Method::POST, "/federate", "GET"),
     ] {
-        let answer = door.send(method, path, &[], Bytes::new()).await;
+        let answer = fixture.send(method, path, &[], Bytes::new()).await;
         assert_eq!(answer.status(), StatusCode::METHOD_NOT_ALLOWED, "{path}");
         assert_eq!(answer.headers()["allow"], allow, "{path}");
     }
     for path in ["/api/v1/nothing", "/api/v1/label/a/b/values", "/-/nothing"] {
-        let answer = door.send(Method::PATCH, path, &[], Bytes::new()).await;
+        let answer = fixture.send(Method::PATCH, path, &[], Bytes::new()).await;
         assert_eq!(answer.status(), StatusCode::NOT_FOUND, "{path}");
     }
-    let (status, answer) = door.get("/api/v1/label//values").await;
+    let (status, answer) = fixture.get("/api/v1/label//values").await;
     assert_eq!((status, &answer["errorType"]), (StatusCode::BAD_REQUEST, &json!("bad_data")));
     assert_eq!(answer["error"], "invalid label name: \"\"");
     let kind = [("content-type", "multipart/form-data; boundary=x")];
-    let answer = door.send(Method::POST, "/api/v1/query", &kind, "--x\r\n").await;
+    let answer = fixture.send(Method::POST, "/api/v1/query", &kind, "--x\r\n").await;
     assert_eq!(answer.status(), StatusCode::UNSUPPORTED_MEDIA_TYPE);
-    let told = String::from_utf8_lossy(answer.body()).into_owned();
+    let message = String::from_utf8_lossy(answer.body()).into_owned();
     assert!(
-        told.contains("multipart/form-data") && told.contains("x-www-form-urlencoded"),
-        "{told}"
+        message.contains("multipart/form-data") && message.contains("x-www-form-urlencoded"),
+        "{message}"
     );
 }
 
@@ -133,19 +133,19 @@ async fn target_metadata_is_listed_and_filtered() {
     });
     let b = serve(move |_| page("# TYPE y gauge\ny 2\n"));
     let (a, b) = (a.await, b.await);
-    let door = Fixture::open(&format!(
+    let fixture = Fixture::open(&format!(
         "scrape_configs:\n- job_name: a\n  scrape_interval: 100ms\n  static_configs: [{{targets: [\"{a}\"]}}]\n\
          - job_name: b\n  scrape_interval: 100ms\n  static_configs: [{{targets: [\"{b}\"]}}]\n"
     ));
-    let begun = Instant::now();
-    while door.query("y").await.len() < 2 || door.query("x_total").await.is_empty() {
-        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "they are not scraped");
+    let started = Instant::now();
+    while fixture.query("y").await.len() < 2 || fixture.query("x_total").await.is_empty() {
+        assert!(started.elapsed() < scaled(Duration::from_secs(30)), "they are not scraped");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let (_, pools) = door.get("/api/v1/scrape_pools").await;
+    let (_, pools) = fixture.get("/api/v1/scrape_pools").await;
     assert_eq!(pools["data"]["scrapePools"].as_array().map(|all| all.len() >= 2), Some(true));
     let of = async |query: &str| {
-        let (status, answer) = door.get(&format!("/api/v1/targets/metadata{query}")).await;
+        let (status, answer) = fixture.get(&format!("/api/v1/targets/metadata{query}")).await;
         (status, answer["data"].as_array().cloned().unwrap_or_default())
     };
     let target =
@@ -168,19 +168,19 @@ async fn target_metadata_is_listed_and_filtered() {
 
 #[tokio::test]
 async fn status_endpoints_match_prometheus() {
-    let door = Fixture::open("");
-    fill(&door).await;
-    let (_, info) = door.get("/api/v1/status/runtimeinfo").await;
+    let fixture = Fixture::open("");
+    fill(&fixture).await;
+    let (_, info) = fixture.get("/api/v1/status/runtimeinfo").await;
     assert_eq!(info["data"]["storageRetention"], "15d or 1GiB");
     assert_eq!(info["data"]["reloadConfigSuccess"], true);
     for time in ["startTime", "serverTime", "lastConfigTime"] {
         let text = info["data"][time].as_str().expect(time);
         assert!(humantime::parse_rfc3339(text).is_ok(), "{text}");
     }
-    let (_, flags) = door.get("/api/v1/status/flags").await;
+    let (_, flags) = fixture.get("/api/v1/status/flags").await;
     assert_eq!(flags["data"]["query.lookback-delta"], "5m");
     assert_eq!(flags["data"]["storage.tsdb.retention.time"], "15d");
-    let (_, tsdb) = door.get("/api/v1/status/tsdb").await;
+    let (_, tsdb) = fixture.get("/api/v1/status/tsdb").await;
     let data = &tsdb["data"];
     assert_eq!(data["headStats"]["numLabelPairs"], 21);
     assert_eq!(data["seriesCountByMetricName"], json!([{"name": "m", "value": 20}]));
@@ -191,8 +191,8 @@ async fn status_endpoints_match_prometheus() {
     assert_eq!(data["memoryInBytesByLabelName"], bytes);
     let pairs = data["seriesCountByLabelValuePair"].as_array().expect("a list");
     assert_eq!((pairs.len(), &pairs[0]), (10, &json!({"name": "__name__=m", "value": 20})));
-    let (_, tsdb) = door.get("/api/v1/status/tsdb?limit=2").await;
+    let (_, tsdb) = fixture.get("/api/v1/status/tsdb?limit=2").await;
     assert_eq!(tsdb["data"]["seriesCountByLabelValuePair"].as_array().map(Vec::len), Some(2));
-    let (status, _) = door.get("/api/v1/status/tsdb?limit=0").await;
+    let (status, _) = fixture.get("/api/v1/status/tsdb?limit=0").await;
     assert_eq!(status, StatusCode::BAD_REQUEST);
 }

@@ -23,16 +23,16 @@ fn config(target: &str, more: &str) -> String {
 }
 
 /// Waits until the only target is down with this error.
-async fn says(door: &Fixture, why: &str) {
-    let begun = Instant::now();
+async fn output(fixture: &Fixture, why: &str) {
+    let started = Instant::now();
     loop {
-        let (_, answer) = door.get("/api/v1/targets").await;
+        let (_, answer) = fixture.get("/api/v1/targets").await;
         let target = &answer["data"]["activeTargets"][0];
         let error = target["lastError"].as_str().unwrap_or_default();
         if target["health"] == "down" && error.contains(why) {
             return;
         }
-        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{why}: {answer}");
+        assert!(started.elapsed() < scaled(Duration::from_secs(30)), "{why}: {answer}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -50,16 +50,16 @@ async fn target_is_scraped_through_http_proxy() {
     .await;
     // This name does not resolve, so the scrape can only succeed through the proxy.
     let more = format!("  proxy_url: http://u:p@{proxy}\n");
-    let door = Fixture::open(&config("shop.invalid:80", &more));
-    door.sees("sum(a)", &[("{}", "1")]).await;
+    let fixture = Fixture::open(&config("shop.invalid:80", &more));
+    fixture.wait_for_result("sum(a)", &[("{}", "1")]).await;
     let (asked, secret) = seen.lock().expect("held")[0].clone();
     assert_eq!(asked, "http://shop.invalid:80/metrics");
     assert_eq!(secret.as_deref(), Some("Basic dTpw"));
     // Hosts listed in `no_proxy` are reached directly.
     let direct = serve(|request| page(format!("b{{at=\"{}\"}} 1\n", request.uri()))).await;
     let more = format!("  proxy_url: http://{proxy}\n  no_proxy: 127.0.0.0/8\n");
-    let door = Fixture::open(&config(&direct.to_string(), &more));
-    door.sees("sum(b{at=\"/metrics\"})", &[("{}", "1")]).await;
+    let fixture = Fixture::open(&config(&direct.to_string(), &more));
+    fixture.wait_for_result("sum(b{at=\"/metrics\"})", &[("{}", "1")]).await;
 }
 
 /// Starts a CONNECT proxy that always tunnels to this address and records each request.
@@ -94,8 +94,8 @@ async fn tls_target_is_scraped_through_connect_tunnel() {
          tls_config: {{ca_file: {}/ca.pem}}\n",
         tls_dir().display()
     );
-    let door = Fixture::open(&config("synod.test:4443", &more));
-    door.sees("sum(a)", &[("{}", "1")]).await;
+    let fixture = Fixture::open(&config("synod.test:4443", &more));
+    fixture.wait_for_result("sum(a)", &[("{}", "1")]).await;
     let head = asked.lock().expect("held")[0].to_ascii_lowercase();
     assert!(head.starts_with("connect synod.test:4443 http/1.1\r\n"), "{head}");
     assert!(
@@ -108,9 +108,9 @@ async fn tls_target_is_scraped_through_connect_tunnel() {
 async fn https_proxy_is_supported() {
     let more = "  tls_config: {insecure_skip_verify: true}\n";
     let proxy = serve_tls("a 1\n", false).await;
-    let door =
+    let fixture =
         Fixture::open(&config("shop.invalid:80", &format!("  proxy_url: https://{proxy}\n{more}")));
-    door.sees("sum(a)", &[("{}", "1")]).await;
+    fixture.wait_for_result("sum(a)", &[("{}", "1")]).await;
 }
 
 /// Starts a SOCKS5 proxy that requires user `u` and password `p`, always connects to this address
@@ -155,16 +155,16 @@ async fn socks(to: SocketAddr, asked: Arc<Mutex<Vec<String>>>) -> SocketAddr {
 async fn socks5_proxy_is_supported() {
     let asked = Arc::new(Mutex::new(Vec::new()));
     let plain = socks(serve(|_| page("a 1\n")).await, asked.clone()).await;
-    let door =
+    let fixture =
         Fixture::open(&config("shop.invalid:80", &format!("  proxy_url: socks5://u:p@{plain}\n")));
-    door.sees("sum(a)", &[("{}", "1")]).await;
+    fixture.wait_for_result("sum(a)", &[("{}", "1")]).await;
     let behind_tls = socks(serve_tls("b 1\n", false).await, asked.clone()).await;
     let more = format!(
         "  scheme: https\n  proxy_url: socks5h://u:p@{behind_tls}\n  tls_config: {{ca_file: {}/ca.pem}}\n",
         tls_dir().display()
     );
-    let door = Fixture::open(&config("synod.test:4443", &more));
-    door.sees("sum(b)", &[("{}", "1")]).await;
+    let fixture = Fixture::open(&config("synod.test:4443", &more));
+    fixture.wait_for_result("sum(b)", &[("{}", "1")]).await;
     let asked = asked.lock().expect("held").clone();
     assert!(asked.contains(&"shop.invalid:80".into()), "{asked:?}");
     assert!(asked.contains(&"synod.test:4443".into()), "{asked:?}");
@@ -180,15 +180,15 @@ async fn unusable_proxy_or_ca_marks_target_down() {
     })
     .await;
     for (more, why) in [
-        ("  proxy_url: ftp://127.0.0.1:1\n", "reached by is one of http://, https://, socks5://"),
+        ("  proxy_url: ftp://127.0.0.1:1\n", "must be one of http://, https://, socks5://"),
         ("  proxy_url: socks5://127.0.0.1:1\n", "the proxy 127.0.0.1:1"),
         ("  proxy_url: http://127.0.0.1:1\n", "the proxy 127.0.0.1:1"),
         ("  tls_config: {ca_file: none.pem}\n", "none.pem"),
     ] {
-        let door = Fixture::open(&config(&target.to_string(), more));
-        says(&door, why).await;
-        door.sees("sum(up)", &[("{}", "0")]).await;
-        assert!(door.shows("synod_monitor_targets{health=\"down\"}") == 1.0);
+        let fixture = Fixture::open(&config(&target.to_string(), more));
+        output(&fixture, why).await;
+        fixture.wait_for_result("sum(up)", &[("{}", "0")]).await;
+        assert!(fixture.metric_value("synod_monitor_targets{health=\"down\"}") == 1.0);
     }
     assert_eq!(asked.load(Ordering::Relaxed), 0, "it was asked around its proxy");
 }
@@ -236,16 +236,17 @@ async fn scrape_sends_oauth2_token() {
             "  oauth2:\n    client_id: a&b\n    client_secret: 'c:d'\n    scopes: [one, two]\n    \
              endpoint_params: {{who: me}}\n    token_url: http://{at}/token\n"
         );
-        let door = Fixture::open(&config(&target.to_string(), &more));
-        door.sees("sum(up)", &[("{}", "1")]).await;
-        door.sees(
-            "count_over_time(token[1m]) > bool 4",
-            &[(
-                "{\"instance\":\"T\",\"job\":\"t\"}".replace('T', &target.to_string()).as_str(),
-                "1",
-            )],
-        )
-        .await;
+        let fixture = Fixture::open(&config(&target.to_string(), &more));
+        fixture.wait_for_result("sum(up)", &[("{}", "1")]).await;
+        fixture
+            .wait_for_result(
+                "count_over_time(token[1m]) > bool 4",
+                &[(
+                    "{\"instance\":\"T\",\"job\":\"t\"}".replace('T', &target.to_string()).as_str(),
+                    "1",
+                )],
+            )
+            .await;
         // A token that is about to expire is not reused.
         let given = given.load(Ordering::Relaxed);
         assert!(if lasts == "10" { given > 3 } else { given == 1 }, "{lasts}: {given}");
@@ -254,6 +255,6 @@ async fn scrape_sends_oauth2_token() {
     let none = serve(|_| Response::builder().status(500).body(Bytes::new()).expect("one")).await;
     let more =
         format!("  oauth2: {{client_id: a, client_secret: b, token_url: 'http://{none}/'}}\n");
-    let door = Fixture::open(&config(&target.to_string(), &more));
-    says(&door, "oauth2: the token's server answered 500").await;
+    let fixture = Fixture::open(&config(&target.to_string(), &more));
+    output(&fixture, "oauth2: the token endpoint returned 500").await;
 }

@@ -12,7 +12,7 @@ use synod_promql::Labels;
 
 /// Starts a monitor with modified settings and an optional configuration.
 fn with(config: &str, change: impl FnOnce(&mut Settings)) -> Fixture {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     if !config.is_empty() {
         std::fs::write(dir.path().join("prometheus.yml"), config).expect("written");
     }
@@ -30,8 +30,8 @@ fn job(address: std::net::SocketAddr) -> String {
 type Written = Vec<(Labels, Vec<(i64, f64)>)>;
 
 /// Sends samples by remote-write and returns the response status and body.
-async fn write(door: &Fixture, all: Written) -> (StatusCode, String) {
-    let answer = door.send(Method::POST, "/api/v1/write", &[], encode_write_request(all)).await;
+async fn write(fixture: &Fixture, all: Written) -> (StatusCode, String) {
+    let answer = fixture.send(Method::POST, "/api/v1/write", &[], encode_write_request(all)).await;
     (answer.status(), String::from_utf8_lossy(answer.body()).into_owned())
 }
 
@@ -39,53 +39,59 @@ fn series(name: &str, samples: Vec<(i64, f64)>) -> (Labels, Vec<(i64, f64)>) {
     (Labels::new([("__name__", name)]), samples)
 }
 
-async fn count(door: &Fixture) -> serde_json::Value {
-    door.get("/api/v1/status/tsdb").await.1["data"]["headStats"]["numSeries"].clone()
+async fn count(fixture: &Fixture) -> serde_json::Value {
+    fixture.get("/api/v1/status/tsdb").await.1["data"]["headStats"]["numSeries"].clone()
 }
 
-async fn target(door: &Fixture) -> serde_json::Value {
-    door.get("/api/v1/targets").await.1["data"]["activeTargets"][0].clone()
+async fn target(fixture: &Fixture) -> serde_json::Value {
+    fixture.get("/api/v1/targets").await.1["data"]["activeTargets"][0].clone()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_pushes_do_not_consume_the_series_limit() {
-    let door = with("", |settings| settings.limits.series = 10);
+    let fixture = with("", |settings| settings.limits.series = 10);
     let now = now_ms();
-    assert_eq!(write(&door, vec![series("a", vec![(now, 1.0)])]).await.0, StatusCode::NO_CONTENT);
+    assert_eq!(
+        write(&fixture, vec![series("a", vec![(now, 1.0)])]).await.0,
+        StatusCode::NO_CONTENT
+    );
     // All of these samples are too old.
     let old = (0..9).map(|n| series(&format!("old{n}"), vec![(now - 20_000_000, 1.0)])).collect();
-    let (status, told) = write(&door, old).await;
-    assert!(status == StatusCode::BAD_REQUEST && told.contains("(9 refused"), "{status} {told}");
-    assert_eq!(count(&door).await, 1);
+    let (status, message) = write(&fixture, old).await;
+    assert!(
+        status == StatusCode::BAD_REQUEST && message.contains("(9 refused"),
+        "{status} {message}"
+    );
+    assert_eq!(count(&fixture).await, 1);
     // Over the limit, remote-write accepts as many series as fit. The other APIs accept none.
     let page: String = (0..12).map(|n| format!("p{n} 1\n")).collect();
-    let pushed = door.send(Method::PUT, "/metrics/job/many", &[], page).await;
+    let pushed = fixture.send(Method::PUT, "/metrics/job/many", &[], page).await;
     assert_eq!(pushed.status(), StatusCode::TOO_MANY_REQUESTS, "{pushed:?}");
-    door.sees("count({job=\"many\"})", &[("{}", "1")]).await;
-    assert_eq!(count(&door).await, 2, "the group's failure is a series");
+    fixture.wait_for_result("count({job=\"many\"})", &[("{}", "1")]).await;
+    assert_eq!(count(&fixture).await, 2, "the group's failure is a series");
     let many = (0..12).map(|n| series(&format!("w{n}"), vec![(now, 1.0)])).collect();
-    let (status, told) = write(&door, many).await;
-    assert!(status == StatusCode::TOO_MANY_REQUESTS && told.contains("(4 refused"), "{told}");
+    let (status, message) = write(&fixture, many).await;
+    assert!(status == StatusCode::TOO_MANY_REQUESTS && message.contains("(4 refused"), "{message}");
     // A series with one sample that is too old keeps its valid sample.
-    let door = with("", |settings| settings.limits.series = 10);
-    write(&door, vec![series("a", vec![(now, 1.0)])]).await;
+    let fixture = with("", |settings| settings.limits.series = 10);
+    write(&fixture, vec![series("a", vec![(now, 1.0)])]).await;
     let mixed = vec![series("mixed", vec![(now - 20_000_000, 1.0), (now, 2.0)])];
-    assert_eq!(write(&door, mixed).await.0, StatusCode::BAD_REQUEST);
-    door.sees("sum(mixed)", &[("{}", "2")]).await;
+    assert_eq!(write(&fixture, mixed).await.0, StatusCode::BAD_REQUEST);
+    fixture.wait_for_result("sum(mixed)", &[("{}", "2")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_head_returns_a_retryable_status() {
     // No memory for a second chunk.
-    let door = with("", |settings| settings.limits.head_bytes = 0);
+    let fixture = with("", |settings| settings.limits.head_bytes = 0);
     let now = now_ms();
     let many = (0..300).map(|n| (now - 300 + n, n as f64)).collect();
-    let (status, told) = write(&door, vec![series("a", many)]).await;
-    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{told}");
-    assert!(told.contains("wait for a block"), "{told}");
+    let (status, message) = write(&fixture, vec![series("a", many)]).await;
+    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{message}");
+    assert!(message.contains("wait for a block"), "{message}");
     // Resending an accepted sample is not an error.
     let first = vec![series("a", vec![(now - 300 + 239, 239.0)])];
-    assert_eq!(write(&door, first).await.0, StatusCode::NO_CONTENT);
+    assert_eq!(write(&fixture, first).await.0, StatusCode::NO_CONTENT);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -96,12 +102,12 @@ async fn oversized_series_does_not_fail_the_scrape() {
     let body =
         format!("a 1\nmany{{{many}}} 2\nlong{{l=\"{long}\"}} 3\nhuge{{l=\"{huge}\"}} 4\nb 5\n");
     let at = serve(move |_| page(body.clone())).await;
-    let door = Fixture::open(&job(at));
+    let fixture = Fixture::open(&job(at));
     for (query, value) in [("a", "1"), ("many", "2"), ("long", "3"), ("b", "5"), ("up", "1")] {
-        door.sees(&format!("sum({query})"), &[("{}", value)]).await;
+        fixture.wait_for_result(&format!("sum({query})"), &[("{}", value)]).await;
     }
-    assert!(door.query("huge").await.is_empty());
-    let target = target(&door).await;
+    assert!(fixture.query("huge").await.is_empty());
+    let target = target(&fixture).await;
     let error = target["lastError"].as_str().expect("text");
     assert!(target["health"] == "up" && error.starts_with("1 samples were refused"), "{target}");
 }
@@ -116,19 +122,20 @@ async fn scrape_at_series_limit_keeps_existing_series() {
     })
     .await;
     // Five series describe the scrape itself.
-    let door = with(&job(at), |settings| settings.limits.series = 8);
-    door.sees("sum(a) + sum(b)", &[("{}", "3")]).await;
+    let fixture = with(&job(at), |settings| settings.limits.series = 8);
+    fixture.wait_for_result("sum(a) + sum(b)", &[("{}", "3")]).await;
     more.store(true, Ordering::Relaxed);
-    door.sees("count({__name__=~\"new.\"})", &[("{}", "1")]).await;
-    door.sees(
-        "count_over_time(a[1s]) > bool 1",
-        &[(&format!("{{\"instance\":\"{at}\",\"job\":\"t\"}}"), "1")],
-    )
-    .await;
-    assert_eq!(target(&door).await["health"], "up");
-    let error = target(&door).await["lastError"].to_string();
+    fixture.wait_for_result("count({__name__=~\"new.\"})", &[("{}", "1")]).await;
+    fixture
+        .wait_for_result(
+            "count_over_time(a[1s]) > bool 1",
+            &[(&format!("{{\"instance\":\"{at}\",\"job\":\"t\"}}"), "1")],
+        )
+        .await;
+    assert_eq!(target(&fixture).await["health"], "up");
+    let error = target(&fixture).await["lastError"].to_string();
     assert!(
-        error.contains("2 samples were refused") && error.contains("which is the limit"),
+        error.contains("2 samples were refused") && error.contains("series is reached"),
         "{error}"
     );
 }
@@ -136,23 +143,23 @@ async fn scrape_at_series_limit_keeps_existing_series() {
 #[tokio::test(flavor = "multi_thread")]
 async fn scrape_error_mentions_clock_skew() {
     let at = serve(|_| page("a 1\n")).await;
-    let door = Fixture::open(&job(at));
-    door.sees("sum(a)", &[("{}", "1")]).await;
+    let fixture = Fixture::open(&job(at));
+    fixture.wait_for_result("sum(a)", &[("{}", "1")]).await;
     // Simulate this node's clock briefly running nine minutes ahead.
     let labels = Labels::new([("__name__", "a"), ("instance", &*at.to_string()), ("job", "t")]);
     let ahead = vec![(labels, vec![(now_ms() + 540_000, 1.0)])];
-    assert_eq!(write(&door, ahead).await.0, StatusCode::NO_CONTENT);
-    let begun = std::time::Instant::now();
+    assert_eq!(write(&fixture, ahead).await.0, StatusCode::NO_CONTENT);
+    let started = std::time::Instant::now();
     loop {
-        let target = target(&door).await;
+        let target = target(&fixture).await;
         let error = target["lastError"].as_str().unwrap_or_default();
         if error.contains("ahead of this node's clock") && error.contains("monitor-out-of-order-s")
         {
             assert_eq!(target["health"], "up");
             break;
         }
-        assert!(begun.elapsed().as_secs() < 30, "{target}");
+        assert!(started.elapsed().as_secs() < 30, "{target}");
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
-    assert!(door.shows("synod_monitor_samples_refused_total") >= 1.0);
+    assert!(fixture.metric_value("synod_monitor_samples_refused_total") >= 1.0);
 }

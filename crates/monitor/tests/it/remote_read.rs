@@ -59,14 +59,14 @@ struct Label {
 }
 
 /// Returns the `region` label of each matching series.
-async fn regions(door: &Fixture, path: &str, kind: i32, value: &str) -> Vec<String> {
+async fn regions(fixture: &Fixture, path: &str, kind: i32, value: &str) -> Vec<String> {
     let matcher =
         |kind, name: &str, value: &str| Matcher { kind, name: name.into(), value: value.into() };
     let matchers = vec![matcher(2, "__name__", "a|b"), matcher(kind, "region", value)];
     let query = Query { from: now_ms() - 60_000, to: now_ms() + 1_000, matchers };
     let body = Request { queries: vec![query] }.encode_to_vec();
     let body = snap::raw::Encoder::new().compress_vec(&body).expect("compressed");
-    let answer = door.send(Method::POST, path, &[], body).await;
+    let answer = fixture.send(Method::POST, path, &[], body).await;
     assert_eq!(answer.status(), StatusCode::OK);
     let body = snap::raw::Decoder::new().decompress_vec(answer.body()).expect("compressed");
     let answer = Answer::decode(&*body).expect("an answer");
@@ -79,8 +79,9 @@ async fn regions(door: &Fixture, path: &str, kind: i32, value: &str) -> Vec<Stri
 
 #[tokio::test(flavor = "multi_thread")]
 async fn remote_read_matches_and_returns_external_labels() {
-    let door = Fixture::open("global: {external_labels: {region: eu}}\n");
-    let pushed = door.send(Method::PUT, "/metrics/job/x", &[], "a 1\nb{region=\"us\"} 2\n").await;
+    let fixture = Fixture::open("global: {external_labels: {region: eu}}\n");
+    let pushed =
+        fixture.send(Method::PUT, "/metrics/job/x", &[], "a 1\nb{region=\"us\"} 2\n").await;
     assert_eq!(pushed.status(), StatusCode::OK);
     let outside = "/api/v1/read";
     for (kind, value, found) in [
@@ -91,8 +92,8 @@ async fn remote_read_matches_and_returns_external_labels() {
         (3, "us", &["eu"]),
         (0, "", &[]),
     ] {
-        assert_eq!(regions(&door, outside, kind, value).await, found, "{kind} {value}");
+        assert_eq!(regions(&fixture, outside, kind, value).await, found, "{kind} {value}");
     }
     // Reads from other nodes see the series without external labels.
-    assert_eq!(regions(&door, "/api/v1/read?nodes=local", 0, "").await, [""]);
+    assert_eq!(regions(&fixture, "/api/v1/read?nodes=local", 0, "").await, [""]);
 }

@@ -38,14 +38,14 @@ async fn receiver(monitor: Monitor, failures: usize, asked: Arc<AtomicUsize>) ->
 
 /// Waits for a receiver status that matches the predicate. The status appears once the sender has
 /// loaded its configuration, and samples are counted once it has the response.
-async fn status(door: &Fixture, so: impl Fn(&ReceiverStatus) -> bool) -> ReceiverStatus {
-    let begun = Instant::now();
+async fn status(fixture: &Fixture, so: impl Fn(&ReceiverStatus) -> bool) -> ReceiverStatus {
+    let started = Instant::now();
     loop {
-        let all = door.monitor.receivers();
+        let all = fixture.monitor.receivers();
         if let Some(status) = all.iter().find(|status| so(status)) {
             return status.clone();
         }
-        assert!(begun.elapsed() < scaled(Duration::from_secs(20)), "{all:?}");
+        assert!(started.elapsed() < scaled(Duration::from_secs(20)), "{all:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -55,20 +55,20 @@ async fn remote_write_relabels_and_retries() {
     for message in ["prometheus.WriteRequest", "io.prometheus.write.v2.Request"] {
         let (far, asked) = (Fixture::open(""), Arc::new(AtomicUsize::new(0)));
         let url = receiver(far.monitor.clone(), 3, asked.clone()).await;
-        let door = Fixture::open(&format!(
+        let fixture = Fixture::open(&format!(
             "global: {{external_labels: {{region: eu}}}}\nremote_write:\n- url: \"{url}\"\n  name: far\n  \
              protobuf_message: {message}\n  queue_config: {{batch_send_deadline: 100ms}}\n  \
              write_relabel_configs:\n  - {{source_labels: [__name__], regex: 'push_.*', action: drop}}\n"
         ));
-        status(&door, |_| true).await;
-        let push = door.send(Method::PUT, "/metrics/job/x", &[], "a{l=\"1\"} 5\nb 6\n").await;
+        status(&fixture, |_| true).await;
+        let push = fixture.send(Method::PUT, "/metrics/job/x", &[], "a{l=\"1\"} 5\nb 6\n").await;
         assert_eq!(push.status(), StatusCode::OK);
         let wanted = "{\"__name__\":\"a\",\"job\":\"x\",\"l\":\"1\",\"region\":\"eu\"}";
-        far.sees("a", &[(wanted, "5")]).await;
-        far.sees("sum(b)", &[("{}", "6")]).await;
+        far.wait_for_result("a", &[(wanted, "5")]).await;
+        far.wait_for_result("sum(b)", &[("{}", "6")]).await;
         assert!(far.query("{__name__=~\"push_.*\"}").await.is_empty());
         assert!(asked.load(Ordering::Relaxed) > 3, "{message}");
-        let status = status(&door, |status| status.pending == 0 && status.sent > 1).await;
+        let status = status(&fixture, |status| status.pending == 0 && status.sent > 1).await;
         assert_eq!((&*status.name, status.sent, status.rejected), ("far", 2, 0), "{status:?}");
         assert_eq!((status.dropped, status.pending, status.retried), (0, 0, 3), "{status:?}");
     }
@@ -80,12 +80,12 @@ async fn exemplars_are_forwarded_only_if_enabled() {
     for (message, send) in messages.into_iter().flat_map(|m| [(m, true), (m, false)]) {
         let far = Fixture::open("");
         let url = receiver(far.monitor.clone(), 0, Arc::default()).await;
-        let door = Fixture::open(&format!(
+        let fixture = Fixture::open(&format!(
             "global: {{external_labels: {{region: eu}}}}\nremote_write:\n- url: \"{url}\"\n  \
              protobuf_message: {message}\n  send_exemplars: {send}\n  \
              queue_config: {{batch_send_deadline: 50ms}}\n"
         ));
-        status(&door, |_| true).await;
+        status(&fixture, |_| true).await;
         let at = common::now_ms();
         let nanos = (at * 1_000_000).to_string();
         let body = serde_json::json!({"resourceMetrics": [{"scopeMetrics": [{"metrics": [
@@ -96,11 +96,15 @@ async fn exemplars_are_forwarded_only_if_enabled() {
         ]}]}]});
         let json = [("content-type", "application/json")];
         let answer =
-            door.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body.to_string()).await;
+            fixture.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body.to_string()).await;
         assert_eq!((answer.status(), answer.body().as_ref()), (StatusCode::OK, &b"{}"[..]));
         // A marker: once it arrives, so has everything before it.
-        door.send(Method::PUT, "/metrics/job/x", &[], "last 1\n").await;
-        far.sees("last", &[("{\"__name__\":\"last\",\"job\":\"x\",\"region\":\"eu\"}", "1")]).await;
+        fixture.send(Method::PUT, "/metrics/job/x", &[], "last 1\n").await;
+        far.wait_for_result(
+            "last",
+            &[("{\"__name__\":\"last\",\"job\":\"x\",\"region\":\"eu\"}", "1")],
+        )
+        .await;
         let (_, found) = far.get("/api/v1/query_exemplars?query=n_total").await;
         let all = found["data"].as_array().expect("a list");
         assert_eq!(all.len(), usize::from(send), "{message} {found}");
@@ -122,12 +126,12 @@ async fn rejected_samples_are_not_retried() {
         Response::builder().status(400).body("no\n".into()).expect("a response")
     })
     .await;
-    let door = Fixture::open(&format!(
+    let fixture = Fixture::open(&format!(
         "remote_write: [{{url: \"http://{at}/\", queue_config: {{batch_send_deadline: 50ms}}}}]\n"
     ));
-    status(&door, |_| true).await;
-    door.send(Method::PUT, "/metrics/job/x", &[], "a 5\n").await;
-    status(&door, |status| status.rejected >= 3).await;
+    status(&fixture, |_| true).await;
+    fixture.send(Method::PUT, "/metrics/job/x", &[], "a 5\n").await;
+    status(&fixture, |status| status.rejected >= 3).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(asked.load(Ordering::Relaxed), 1);
 }
@@ -141,10 +145,10 @@ async fn native_histograms_are_forwarded_only_if_enabled() {
     ] {
         let far = Fixture::open("");
         let url = receiver(far.monitor.clone(), 0, Arc::default()).await;
-        let door = Fixture::open(&format!(
+        let fixture = Fixture::open(&format!(
             "remote_write:\n- url: \"{url}\"\n  queue_config: {{batch_send_deadline: 50ms}}\n  {more}\n"
         ));
-        status(&door, |_| true).await;
+        status(&fixture, |_| true).await;
         let at = (common::now_ms() * 1_000_000).to_string();
         let body = serde_json::json!({"resourceMetrics": [{"scopeMetrics": [{"metrics": [
             {"name": "took", "exponentialHistogram": {"aggregationTemporality": 2, "dataPoints": [
@@ -154,13 +158,13 @@ async fn native_histograms_are_forwarded_only_if_enabled() {
         ]}]}]});
         let json = [("content-type", "application/json")];
         let answer =
-            door.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body.to_string()).await;
+            fixture.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body.to_string()).await;
         assert_eq!((answer.status(), answer.body().as_ref()), (StatusCode::OK, &b"{}"[..]));
-        far.sees("load", &[("{\"__name__\":\"load\"}", "1")]).await;
+        far.wait_for_result("load", &[("{\"__name__\":\"load\"}", "1")]).await;
         let wanted: &[(&str, &str)] = if sent { &[("{}", "5")] } else { &[] };
-        far.sees("histogram_count(took)", wanted).await;
+        far.wait_for_result("histogram_count(took)", wanted).await;
         let count = if sent { 2 } else { 1 };
-        status(&door, |status| (status.sent, status.pending) == (count, 0)).await;
+        status(&fixture, |status| (status.sent, status.pending) == (count, 0)).await;
     }
 }
 
@@ -182,17 +186,17 @@ async fn sender_falls_back_to_remote_write_1() {
             tokio::task::block_in_place(|| runtime.block_on(answering))
         })
         .await;
-        let door = Fixture::open(&format!(
+        let fixture = Fixture::open(&format!(
             "remote_write:\n- url: \"http://{at}/api/v1/write\"\n  protobuf_message: \
              io.prometheus.write.v2.Request\n  queue_config: {{batch_send_deadline: 50ms}}\n"
         ));
-        status(&door, |_| true).await;
+        status(&fixture, |_| true).await;
         for name in ["a", "b"] {
-            door.send(Method::PUT, "/metrics/job/x", &[], format!("{name} 5\n")).await;
-            far.sees(&format!("sum({name})"), &[("{}", "5")]).await;
+            fixture.send(Method::PUT, "/metrics/job/x", &[], format!("{name} 5\n")).await;
+            far.wait_for_result(&format!("sum({name})"), &[("{}", "5")]).await;
         }
         assert_eq!(newer.load(Ordering::Relaxed), 1, "{unknown}: it is remembered");
-        status(&door, |status| (status.rejected, status.pending) == (0, 0)).await;
+        status(&fixture, |status| (status.rejected, status.pending) == (0, 0)).await;
     }
 }
 
@@ -213,23 +217,23 @@ async fn slow_receiver_gets_concurrent_requests_in_series_order() {
         answer
     })
     .await;
-    let door = Fixture::open(&format!(
+    let fixture = Fixture::open(&format!(
         "remote_write:\n- url: \"http://{at}/api/v1/write\"\n  queue_config: \
          {{max_samples_per_send: 100, max_shards: 4, batch_send_deadline: 50ms}}\n"
     ));
-    status(&door, |_| true).await;
+    status(&fixture, |_| true).await;
     let now = common::now_ms();
     let series = (0..50).map(|n| {
         let labels = synod_promql::Labels::new([("__name__", "s"), ("n", &*n.to_string())]);
         (labels, (0..100).map(|i| (now - 1_000 + i, i as f64)).collect::<Vec<_>>())
     });
     let body = synod_monitor::encode_write_request(series);
-    let answer = door.send(Method::POST, "/api/v1/write", &[], body).await;
+    let answer = fixture.send(Method::POST, "/api/v1/write", &[], body).await;
     assert_eq!(answer.status(), StatusCode::NO_CONTENT);
     // Out-of-order samples would be rejected.
-    let status = status(&door, |status| status.sent + status.rejected == 5_000).await;
+    let status = status(&fixture, |status| status.sent + status.rejected == 5_000).await;
     assert_eq!((status.rejected, status.pending), (0, 0), "{status:?}");
-    far.sees("sum(count_over_time(s[1m]))", &[("{}", "5000")]).await;
+    far.wait_for_result("sum(count_over_time(s[1m]))", &[("{}", "5000")]).await;
     let most = most.load(Ordering::Relaxed);
     assert!((2..=4).contains(&most), "{most} at once");
 }
@@ -246,12 +250,12 @@ async fn sender_honors_retry_after() {
         answer.body("".into()).expect("a response")
     })
     .await;
-    let door = Fixture::open(&format!(
+    let fixture = Fixture::open(&format!(
         "remote_write: [{{url: \"http://{at}/\", queue_config: {{batch_send_deadline: 50ms}}}}]\n"
     ));
-    status(&door, |_| true).await;
-    door.send(Method::PUT, "/metrics/job/x", &[], "a 5\n").await;
-    status(&door, |status| status.sent >= 3).await;
+    status(&fixture, |_| true).await;
+    fixture.send(Method::PUT, "/metrics/job/x", &[], "a 5\n").await;
+    status(&fixture, |status| status.sent >= 3).await;
     let times = asked.lock().expect("held");
     assert!(times[1] - times[0] >= Duration::from_secs(1), "{:?}", times[1] - times[0]);
 }
@@ -289,12 +293,12 @@ async fn exemplars_are_sent_with_a_sample_of_their_series() {
         answer.body("".into()).expect("a response")
     })
     .await;
-    let door = Fixture::open(&format!(
+    let fixture = Fixture::open(&format!(
         "remote_write:\n- url: \"http://{at}/\"\n  protobuf_message: io.prometheus.write.v2.Request\n  \
          send_exemplars: true\n  queue_config: {{batch_send_deadline: 10ms}}\n"
     ));
-    status(&door, |_| true).await;
-    let begun = Instant::now();
+    status(&fixture, |_| true).await;
+    let started = Instant::now();
     while seen.load(Ordering::Relaxed) < 5 {
         let nanos = (common::now_ms() * 1_000_000).to_string();
         let body = serde_json::json!({"resourceMetrics": [{"scopeMetrics": [{"metrics": [
@@ -302,9 +306,9 @@ async fn exemplars_are_sent_with_a_sample_of_their_series() {
                 {"timeUnixNano": nanos, "asInt": 5, "exemplars": [
                     {"timeUnixNano": nanos, "asDouble": 1.5, "traceId": "0a1b"}]}]}}]}]}]});
         let json = [("content-type", "application/json")];
-        door.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body.to_string()).await;
-        assert!(begun.elapsed() < scaled(Duration::from_secs(20)), "{seen:?}");
+        fixture.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body.to_string()).await;
+        assert!(started.elapsed() < scaled(Duration::from_secs(20)), "{seen:?}");
         tokio::time::sleep(Duration::from_millis(15)).await;
     }
-    status(&door, |status| status.rejected == 0 && status.retried == 0).await;
+    status(&fixture, |status| status.rejected == 0 && status.retried == 0).await;
 }

@@ -27,16 +27,16 @@ fn one(name: &str) -> Bytes {
 }
 
 async fn until(what: &str, mut is: impl AsyncFnMut() -> bool) {
-    let begun = Instant::now();
+    let started = Instant::now();
     while !is().await {
-        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "{what}");
+        assert!(started.elapsed() < scaled(Duration::from_secs(30)), "{what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 /// Returns whether the series received samples in the last two seconds.
-async fn comes(door: &Fixture, series: &str) -> bool {
-    let found = door.query(&format!("count_over_time({series}[2s])")).await;
+async fn is_ingested(fixture: &Fixture, series: &str) -> bool {
+    let found = fixture.query(&format!("count_over_time({series}[2s])")).await;
     found.first().is_some_and(|(_, count)| count != "1")
 }
 
@@ -56,9 +56,9 @@ async fn ingestion_stops_to_reserve_disk_for_the_keyspace() {
         "scrape_configs:\n- job_name: theirs\n  scrape_interval: 100ms\n  static_configs:\n  \
          - targets: [\"{others}\"]\n"
     );
-    let door = Fixture::within(&config, around);
+    let fixture = Fixture::within(&config, around);
     let push = async |path: &str, method: Method, kind: &str, body: Bytes| {
-        let answer = door.send(method, path, &[("content-type", kind)], body).await;
+        let answer = fixture.send(method, path, &[("content-type", kind)], body).await;
         (answer.status(), String::from_utf8_lossy(answer.body()).into_owned())
     };
     let all = async || {
@@ -69,63 +69,69 @@ async fn ingestion_stops_to_reserve_disk_for_the_keyspace() {
         ]
     };
     let (own, theirs) = ("x{job=\"own\"}", "x{job=\"theirs\"}");
-    until("both are scraped", async || comes(&door, own).await && comes(&door, theirs).await).await;
+    until("both are scraped", async || {
+        is_ingested(&fixture, own).await && is_ingested(&fixture, theirs).await
+    })
+    .await;
     assert!(all().await.iter().all(|(status, _)| status.is_success()));
-    assert_eq!(door.shows("synod_monitor_disk_reserve_bytes"), (1 << 30) as f64);
+    assert_eq!(fixture.metric_value("synod_monitor_disk_reserve_bytes"), (1 << 30) as f64);
     // Below the reserve, only the cluster's own metrics are ingested.
     free.store(1_000 * MIB, Ordering::Relaxed);
-    until("it is seen", async || door.shows("synod_monitor_disk_short") == 1.0).await;
+    until("it is seen", async || fixture.metric_value("synod_monitor_disk_short") == 1.0).await;
     for (status, why) in all().await {
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
         assert!(why.contains("1048576000 bytes free") && why.contains("monitor-reserve-bytes"));
     }
     until("the job's target says why", async || {
-        let (_, answer) = door.get("/api/v1/targets?scrapePool=theirs").await;
+        let (_, answer) = fixture.get("/api/v1/targets?scrapePool=theirs").await;
         let target = &answer["data"]["activeTargets"][0];
-        let told = target["lastError"].as_str().is_some_and(|e| e.contains("monitor-reserve"));
-        told && target["health"] == "down"
+        let message = target["lastError"].as_str().is_some_and(|e| e.contains("monitor-reserve"));
+        message && target["health"] == "down"
     })
     .await;
-    until("theirs end", async || !comes(&door, theirs).await).await;
-    assert!(comes(&door, own).await);
-    let before = door.shows("synod_monitor_disk_refusals_total");
+    until("theirs end", async || !is_ingested(&fixture, theirs).await).await;
+    assert!(is_ingested(&fixture, own).await);
+    let before = fixture.metric_value("synod_monitor_disk_refusals_total");
     assert!(before >= 4.0, "{before}");
     // Below half the reserve, nothing is ingested.
     free.store(100 * MIB, Ordering::Relaxed);
-    until("nothing is taken", async || !comes(&door, own).await).await;
-    assert_eq!(door.shows("synod_monitor_disk_short"), 2.0);
+    until("nothing is taken", async || !is_ingested(&fixture, own).await).await;
+    assert_eq!(fixture.metric_value("synod_monitor_disk_short"), 2.0);
     // Ingestion resumes automatically.
     free.store(1_500 * MIB, Ordering::Relaxed);
-    until("both are back", async || comes(&door, own).await && comes(&door, theirs).await).await;
+    until("both are back", async || {
+        is_ingested(&fixture, own).await && is_ingested(&fixture, theirs).await
+    })
+    .await;
     assert!(all().await.iter().all(|(status, _)| status.is_success()));
-    assert_eq!(door.shows("synod_monitor_disk_short"), 0.0);
+    assert_eq!(fixture.metric_value("synod_monitor_disk_short"), 0.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lowered_series_limit_keeps_existing_and_counts_rejections() {
-    let mut door = Fixture::open("");
-    let write = async |door: &Fixture, name: &str| {
+    let mut fixture = Fixture::open("");
+    let write = async |fixture: &Fixture, name: &str| {
         let headers = [("content-type", "application/x-protobuf")];
-        door.send(Method::POST, "/api/v1/write", &headers, one(name)).await.status()
+        fixture.send(Method::POST, "/api/v1/write", &headers, one(name)).await.status()
     };
     for n in 0..20 {
-        assert_eq!(write(&door, &format!("s{n}")).await, StatusCode::NO_CONTENT);
+        assert_eq!(write(&fixture, &format!("s{n}")).await, StatusCode::NO_CONTENT);
     }
-    door.monitor.close();
-    door.monitor = start_with(door.dir.path(), ClusterContext::standalone(), |settings| {
+    fixture.monitor.close();
+    fixture.monitor = start_with(fixture.dir.path(), ClusterContext::standalone(), |settings| {
         settings.limits.series = 10
     });
-    let there = door.query("count({__name__=~\"s.*\"})").await;
+    let there = fixture.query("count({__name__=~\"s.*\"})").await;
     assert_eq!(there, [("{}".to_owned(), "20".to_owned())]);
-    assert_eq!(door.shows("synod_monitor_recovery_skipped_samples_total"), 0.0);
-    assert_eq!(door.shows("synod_monitor_series_refused_total"), 0.0);
-    assert_eq!(write(&door, "s3").await, StatusCode::NO_CONTENT);
-    assert_eq!(write(&door, "new").await, StatusCode::TOO_MANY_REQUESTS);
-    assert_eq!(door.shows("synod_monitor_series_refused_total"), 1.0);
-    let pushed = door.send(Method::PUT, "/metrics/job/x", &[], "s3 1\n").await;
-    let told = String::from_utf8_lossy(pushed.body());
+    assert_eq!(fixture.metric_value("synod_monitor_recovery_skipped_samples_total"), 0.0);
+    assert_eq!(fixture.metric_value("synod_monitor_series_refused_total"), 0.0);
+    assert_eq!(write(&fixture, "s3").await, StatusCode::NO_CONTENT);
+    assert_eq!(write(&fixture, "new").await, StatusCode::TOO_MANY_REQUESTS);
+    assert_eq!(fixture.metric_value("synod_monitor_series_refused_total"), 1.0);
+    let pushed = fixture.send(Method::PUT, "/metrics/job/x", &[], "s3 1\n").await;
+    let message = String::from_utf8_lossy(pushed.body());
     assert_eq!(pushed.status(), StatusCode::TOO_MANY_REQUESTS);
-    assert!(told.contains("job=\"x\""), "{told}");
-    let (_, answer): (_, Value) = door.get("/api/v1/status/tsdb").await;
+    assert!(message.contains("job=\"x\""), "{message}");
+    let (_, answer): (_, Value) = fixture.get("/api/v1/status/tsdb").await;
     assert_eq!(answer["data"]["headStats"]["numSeries"], 20);
 }

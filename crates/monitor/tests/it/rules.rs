@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use synod_monitor::{ClusterContext, Monitor, Settings};
 use synod_testkit::scaled;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 const RULES: &str = r#"
 groups:
@@ -31,9 +31,9 @@ groups:
 "#;
 
 /// Starts a monitor in a directory with these rules and a configuration that loads them.
-fn door(config: &str, rules: &str) -> Fixture {
-    let dir = tempfile::tempdir().expect("a folder");
-    std::fs::create_dir(dir.path().join("rules")).expect("a folder");
+fn fixture(config: &str, rules: &str) -> Fixture {
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::create_dir(dir.path().join("rules")).expect("a directory");
     std::fs::write(dir.path().join("rules/a.yml"), rules).expect("the rules");
     let config = format!(
         "global: {{external_labels: {{region: eu}}}}\nrule_files: ['rules/*.yml']\n{config}"
@@ -43,30 +43,30 @@ fn door(config: &str, rules: &str) -> Fixture {
     Fixture { monitor, dir }
 }
 
-async fn push(door: &Fixture, text: &str) {
-    let answer = door.send(Method::PUT, "/metrics/job/a", &[], text.to_owned()).await;
+async fn push(fixture: &Fixture, text: &str) {
+    let answer = fixture.send(Method::PUT, "/metrics/job/a", &[], text.to_owned()).await;
     assert_eq!(answer.status(), StatusCode::OK);
 }
 
 async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         if let Some(found) = look().await {
             return found;
         }
-        assert!(begun.elapsed() < scaled(PATIENCE), "{what}");
+        assert!(started.elapsed() < scaled(TIMEOUT), "{what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 /// The requests that a server received, in order.
-type Heard = Arc<Mutex<Vec<(String, Value)>>>;
+type Received = Arc<Mutex<Vec<(String, Value)>>>;
 
 /// Starts a server that fails the given number of requests first. Returns its address and the
 /// requests it receives.
-async fn listener(failures: usize) -> (String, Heard) {
-    let (heard, asked) = (Heard::default(), AtomicUsize::new(0));
-    let list = heard.clone();
+async fn listener(failures: usize) -> (String, Received) {
+    let (received, asked) = (Received::default(), AtomicUsize::new(0));
+    let list = received.clone();
     let at = serve(move |request: Request<Bytes>| {
         let status = if asked.fetch_add(1, Ordering::Relaxed) < failures { 503 } else { 200 };
         if status == 200 {
@@ -76,24 +76,24 @@ async fn listener(failures: usize) -> (String, Heard) {
         Response::builder().status(status).body(Bytes::new()).expect("a response")
     })
     .await;
-    (format!("{at}"), heard)
+    (format!("{at}"), received)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rules_are_evaluated_and_alertmanager_is_notified() {
-    let (at, heard) = listener(1).await;
-    let door = door(
+    let (at, received) = listener(1).await;
+    let fixture = fixture(
         &format!(
             "alerting:\n  alert_relabel_configs:\n  - {{regex: by, action: labeldrop}}\n  \
              alertmanagers:\n  - path_prefix: /am\n    static_configs: [{{targets: ['{at}']}}]\n"
         ),
         RULES,
     );
-    push(&door, "x 6\n").await;
+    push(&fixture, "x 6\n").await;
     let series = "{\"__name__\":\"x:double\",\"by\":\"rule\",\"job\":\"a\"}";
-    door.sees("x:double", &[(series, "12")]).await;
+    fixture.wait_for_result("x:double", &[(series, "12")]).await;
     let firing = until("a firing alert", async || {
-        let (_, body) = door.get("/api/v1/alerts").await;
+        let (_, body) = fixture.get("/api/v1/alerts").await;
         Some(body["data"]["alerts"][0].clone()).filter(|a| a["state"] == "firing")
     })
     .await;
@@ -102,13 +102,14 @@ async fn rules_are_evaluated_and_alertmanager_is_notified() {
     assert_eq!(firing["annotations"]["summary"], "a has 12 in eu");
     assert_eq!(firing["value"], "1.2e+01");
     assert!(firing["activeAt"].as_str().is_some_and(|t| t.ends_with('Z')), "{firing}");
-    let (_, known) = door.get("/api/v1/alertmanagers").await;
+    let (_, known) = fixture.get("/api/v1/alertmanagers").await;
     let url = format!("http://{at}/am/api/v2/alerts");
     assert_eq!(known["data"]["activeAlertmanagers"], json!([{"url": url}]));
 
-    let told = until("a notice", async || heard.lock().expect("whole").first().cloned()).await;
-    assert_eq!(told.0, "/am/api/v2/alerts");
-    let alert = &told.1[0];
+    let reported =
+        until("a notice", async || received.lock().expect("whole").first().cloned()).await;
+    assert_eq!(reported.0, "/am/api/v2/alerts");
+    let alert = &reported.1[0];
     let labels = json!({"alertname": "High", "job": "a", "region": "eu", "severity": "page"});
     assert_eq!(alert["labels"], labels, "relabelled, and with the external label");
     assert_eq!(alert["annotations"]["summary"], "a has 12 in eu");
@@ -116,18 +117,18 @@ async fn rules_are_evaluated_and_alertmanager_is_notified() {
     assert!(link.ends_with("/graph?g0.expr=x%3Adouble+%3E+10&g0.tab=1"), "{link}");
     assert!(alert["endsAt"].as_str() > alert["startsAt"].as_str());
 
-    push(&door, "x 1\n").await;
+    push(&fixture, "x 1\n").await;
     let end = until("the end", async || {
-        let heard = heard.lock().expect("whole");
-        heard
+        let received = received.lock().expect("whole");
+        received
             .last()
             .map(|(_, body)| body[0].clone())
             .filter(|a| a["endsAt"].as_str() < alert["endsAt"].as_str())
     })
     .await;
     assert_eq!((&end["labels"], &end["startsAt"]), (&alert["labels"], &alert["startsAt"]));
-    assert!(door.query("ALERTS").await.is_empty(), "the series ended with the alert");
-    let shown = |text: &str| door.page().contains(text).then_some(());
+    assert!(fixture.query("ALERTS").await.is_empty(), "the series ended with the alert");
+    let shown = |text: &str| fixture.page().contains(text).then_some(());
     let url = format!("receiver=\"http://{at}/am/api/v2/alerts\"");
     let sent = format!("synod_monitor_notifications_sent_total{{{url}}} ");
     let failed = format!("synod_monitor_notifications_failed_total{{{url}}} 1\n");
@@ -140,11 +141,11 @@ async fn rules_are_evaluated_and_alertmanager_is_notified() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rules_api_filters_and_paginates() {
-    let door = door("", RULES);
-    push(&door, "x 6\n").await;
-    door.sees("count(ALERTS{alertstate=\"firing\"})", &[("{}", "1")]).await;
+    let fixture = fixture("", RULES);
+    push(&fixture, "x 6\n").await;
+    fixture.wait_for_result("count(ALERTS{alertstate=\"firing\"})", &[("{}", "1")]).await;
     let rules = async |query: &str| {
-        let (status, body) = door.get(&format!("/api/v1/rules{query}")).await;
+        let (status, body) = fixture.get(&format!("/api/v1/rules{query}")).await;
         assert_eq!(status, StatusCode::OK, "{query}: {body}");
         body["data"].clone()
     };
@@ -195,7 +196,7 @@ async fn rules_api_filters_and_paginates() {
         "?group_limit=1&group_next_token=x",
     ] {
         assert_eq!(
-            door.get(&format!("/api/v1/rules{bad}")).await.0,
+            fixture.get(&format!("/api/v1/rules{bad}")).await.0,
             StatusCode::BAD_REQUEST,
             "{bad}"
         );
@@ -204,23 +205,23 @@ async fn rules_api_filters_and_paginates() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reload_applies_valid_rules_and_rejects_invalid_ones() {
-    let door = door("", RULES);
-    push(&door, "x 6\n").await;
-    door.sees("count(x:double)", &[("{}", "1")]).await;
-    let file = door.dir.path().join("rules/a.yml");
+    let fixture = fixture("", RULES);
+    push(&fixture, "x 6\n").await;
+    fixture.wait_for_result("count(x:double)", &[("{}", "1")]).await;
+    let file = fixture.dir.path().join("rules/a.yml");
     std::fs::write(&file, "groups: [{name: g, rules: [{record: y, expr: 'x +'}]}]")
         .expect("written");
-    let why = door.monitor.reload().expect_err("a mistake");
+    let why = fixture.monitor.reload().expect_err("a mistake");
     assert!(why.contains("a.yml: 1:") && why.contains("could not parse expression"), "{why}");
-    door.sees("count(x:double)", &[("{}", "1")]).await;
+    fixture.wait_for_result("count(x:double)", &[("{}", "1")]).await;
     let other = "groups: [{name: quick, interval: 200ms, rules: [{record: y, expr: 'x + 1'}]}]";
     std::fs::write(&file, other).expect("written");
-    door.monitor.reload().expect("read");
-    door.sees("y", &[("{\"__name__\":\"y\",\"job\":\"a\"}", "7")]).await;
-    door.sees("{__name__=~\"x:double|ALERTS\"}", &[]).await;
+    fixture.monitor.reload().expect("read");
+    fixture.wait_for_result("y", &[("{\"__name__\":\"y\",\"job\":\"a\"}", "7")]).await;
+    fixture.wait_for_result("{__name__=~\"x:double|ALERTS\"}", &[]).await;
     // A monitor does not start with invalid rules.
     std::fs::write(&file, "groups: 3").expect("written");
-    let mut settings = Settings::in_dir(&door.dir.path().join("other"));
+    let mut settings = Settings::in_dir(&fixture.dir.path().join("other"));
     settings.rules.files = vec![file.display().to_string()];
     let failed = Monitor::start(settings, ClusterContext::standalone()).err().expect("a mistake");
     assert!(failed.to_string().contains("a.yml: 1:"), "{failed}");
@@ -242,38 +243,39 @@ fn start(dir: &Path, webhooks: Vec<String>) -> Monitor {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn webhook_is_notified_of_changes_with_retries() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     std::fs::write(dir.path().join("r.yml"), RULES).expect("the rules");
-    let (at, heard) = listener(2).await;
+    let (at, received) = listener(2).await;
     let monitor = start(dir.path(), vec![format!("http://{at}/hook")]);
-    let door = Fixture { monitor, dir };
-    push(&door, "x{i=\"1\"} 6\nx{i=\"2\"} 7\n").await;
-    let told = until("a message", async || heard.lock().expect("whole").first().cloned()).await;
-    assert_eq!(told.0, "/hook");
-    let message = told.1;
+    let fixture = Fixture { monitor, dir };
+    push(&fixture, "x{i=\"1\"} 6\nx{i=\"2\"} 7\n").await;
+    let reported =
+        until("a message", async || received.lock().expect("whole").first().cloned()).await;
+    assert_eq!(reported.0, "/hook");
+    let message = reported.1;
     assert_eq!((&message["version"], &message["status"]), (&json!("4"), &json!("firing")));
     assert_eq!(message["groupLabels"], json!({"rule_group": "quick"}));
     assert_eq!(message["externalURL"], "http://node:7070");
-    push(&door, "x{i=\"1\"} 1\nx{i=\"2\"} 1\n").await;
+    push(&fixture, "x{i=\"1\"} 1\nx{i=\"2\"} 1\n").await;
     until("the end", async || {
-        let heard = heard.lock().expect("whole");
-        heard.last().filter(|(_, body)| body["status"] == "resolved").map(drop)
+        let received = received.lock().expect("whole");
+        received.last().filter(|(_, body)| body["status"] == "resolved").map(drop)
     })
     .await;
-    let count = heard.lock().expect("whole").len();
+    let count = received.lock().expect("whole").len();
     assert!(count <= 3, "{count} messages for what fired once and ended");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn alert_for_state_is_restored_after_restart() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let rules =
         "groups: [{name: g, interval: 200ms, rules: [{alert: Held, expr: x > 5, for: 1h}]}]";
     std::fs::write(dir.path().join("r.yml"), rules).expect("the rules");
-    let mut door = Fixture { monitor: start(dir.path(), Vec::new()), dir };
-    push(&door, "x 6\n").await;
-    let since = |door: &Fixture| {
-        let monitor = door.monitor.clone();
+    let mut fixture = Fixture { monitor: start(dir.path(), Vec::new()), dir };
+    push(&fixture, "x 6\n").await;
+    let since = |fixture: &Fixture| {
+        let monitor = fixture.monitor.clone();
         async move {
             let request = Request::get("/api/v1/alerts").body(Bytes::new()).expect("a request");
             let answer = monitor.handle(request).await;
@@ -283,22 +285,23 @@ async fn alert_for_state_is_restored_after_restart() {
             Some(at.duration_since(std::time::UNIX_EPOCH).expect("after 1970").as_secs_f64())
         }
     };
-    let before = until("an alert", async || since(&door).await).await;
+    let before = until("an alert", async || since(&fixture).await).await;
     // Wait long enough to distinguish a restored alert from a new one.
-    door.sees(
-        "time() - ALERTS_FOR_STATE > bool 4",
-        &[("{\"alertname\":\"Held\",\"job\":\"a\"}", "1")],
-    )
-    .await;
+    fixture
+        .wait_for_result(
+            "time() - ALERTS_FOR_STATE > bool 4",
+            &[("{\"alertname\":\"Held\",\"job\":\"a\"}", "1")],
+        )
+        .await;
     let pause = Instant::now();
-    door.monitor.close();
-    door.monitor = start(door.dir.path(), Vec::new());
-    push(&door, "x 6\n").await;
+    fixture.monitor.close();
+    fixture.monitor = start(fixture.dir.path(), Vec::new());
+    push(&fixture, "x 6\n").await;
     let outage = pause.elapsed().as_secs_f64();
     let after = until("a restored alert", async || {
-        since(&door).await.filter(|after| *after < before + outage + 3.0)
+        since(&fixture).await.filter(|after| *after < before + outage + 3.0)
     })
     .await;
     assert!(after >= before - 1.0, "active since {before}, then {after}");
-    until("the series", async || door.query("ALERTS_FOR_STATE").await.pop()).await;
+    until("the series", async || fixture.query("ALERTS_FOR_STATE").await.pop()).await;
 }

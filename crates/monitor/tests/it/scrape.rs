@@ -27,46 +27,50 @@ fn job(address: impl std::fmt::Display, more: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn scrape_applies_relabelling_and_honor_labels() {
     let at = serve(|_| page(PAGE)).await;
-    let door = Fixture::open(&job(
+    let fixture = Fixture::open(&job(
         at,
         "relabel_configs: [{target_label: instance, replacement: one}]\n\
          metric_relabel_configs:\n\
          - {source_labels: [x], regex: '2', action: drop}\n\
          - {source_labels: [x], regex: '(.+)', target_label: y, replacement: 'v$1'}",
     ));
-    door.sees(
+    fixture.wait_for_result(
         "a",
         &[("{\"__name__\":\"a\",\"env\":\"prod\",\"instance\":\"one\",\"job\":\"t\",\"x\":\"1\",\"y\":\"v1\"}", "5")],
     )
     .await;
     let exported = "{\"__name__\":\"b\",\"env\":\"prod\",\"exported_job\":\"theirs\",\"instance\":\"one\",\"job\":\"t\"}";
-    door.sees("b", &[(exported, "7")]).await;
+    fixture.wait_for_result("b", &[(exported, "7")]).await;
     for (series, value) in [
         ("scrape_samples_scraped", "3"),
         ("scrape_samples_post_metric_relabeling", "2"),
         ("up", "1"),
     ] {
-        door.sees(&format!("sum({series})"), &[("{}", value)]).await;
+        fixture.wait_for_result(&format!("sum({series})"), &[("{}", value)]).await;
     }
     // With `honor_labels`, scraped labels win. Series of the old configuration go stale after the
     // reload.
     let config = job(at, "honor_labels: true");
-    std::fs::write(door.dir.path().join("prometheus.yml"), config).expect("written");
-    let told = door.send(http::Method::POST, "/-/reload", &[], "").await;
-    assert_eq!(told.status(), StatusCode::OK, "{told:?}");
+    std::fs::write(fixture.dir.path().join("prometheus.yml"), config).expect("written");
+    let message = fixture.send(http::Method::POST, "/-/reload", &[], "").await;
+    assert_eq!(message.status(), StatusCode::OK, "{message:?}");
     let instance = format!("\"instance\":\"{at}\"");
-    door.sees(
-        "b",
-        &[(&format!("{{\"__name__\":\"b\",\"env\":\"prod\",{instance},\"job\":\"theirs\"}}"), "7")],
-    )
-    .await;
-    door.sees("count(a)", &[("{}", "2")]).await;
+    fixture
+        .wait_for_result(
+            "b",
+            &[(
+                &format!("{{\"__name__\":\"b\",\"env\":\"prod\",{instance},\"job\":\"theirs\"}}"),
+                "7",
+            )],
+        )
+        .await;
+    fixture.wait_for_result("count(a)", &[("{}", "2")]).await;
     // An invalid configuration leaves the current one in effect.
-    std::fs::write(door.dir.path().join("prometheus.yml"), "x: y").expect("written");
-    let told = door.send(http::Method::POST, "/-/reload", &[], "").await;
-    assert_eq!(told.status(), StatusCode::INTERNAL_SERVER_ERROR);
-    assert!(String::from_utf8_lossy(told.body()).contains("is not known here"), "{told:?}");
-    let (_, targets) = door.get("/api/v1/targets").await;
+    std::fs::write(fixture.dir.path().join("prometheus.yml"), "x: y").expect("written");
+    let message = fixture.send(http::Method::POST, "/-/reload", &[], "").await;
+    assert_eq!(message.status(), StatusCode::INTERNAL_SERVER_ERROR);
+    assert!(String::from_utf8_lossy(message.body()).contains("is not known here"), "{message:?}");
+    let (_, targets) = fixture.get("/api/v1/targets").await;
     let target = &targets["data"]["activeTargets"][0];
     assert_eq!(target["scrapePool"], "t", "{targets}");
     assert_eq!(target["discoveredLabels"]["__address__"], at.to_string());
@@ -92,22 +96,22 @@ async fn packing(body: &'static str) -> std::net::SocketAddr {
 #[tokio::test(flavor = "multi_thread")]
 async fn scrape_accepts_gzip_responses() {
     for (more, sum) in [("honor_labels: true", "11"), ("enable_compression: false", "1")] {
-        let door = Fixture::open(&job(packing(PAGE).await, more));
-        door.sees("sum(a)", &[("{}", sum)]).await;
+        let fixture = Fixture::open(&job(packing(PAGE).await, more));
+        fixture.wait_for_result("sum(a)", &[("{}", sum)]).await;
     }
     // The size limit applies to the decompressed body.
     let many: &'static str = Box::leak(" \n".repeat(200_000).into_boxed_str());
-    let door = Fixture::open(&job(packing(many).await, "body_size_limit: 64KB"));
-    door.sees("max(up)", &[("{}", "0")]).await;
-    let begun = std::time::Instant::now();
+    let fixture = Fixture::open(&job(packing(many).await, "body_size_limit: 64KB"));
+    fixture.wait_for_result("max(up)", &[("{}", "0")]).await;
+    let started = std::time::Instant::now();
     loop {
-        let (_, targets) = door.get("/api/v1/targets").await;
-        let told = targets["data"]["activeTargets"][0]["lastError"].as_str().unwrap_or_default();
-        if told.contains("body size limit exceeded") {
+        let (_, targets) = fixture.get("/api/v1/targets").await;
+        let message = targets["data"]["activeTargets"][0]["lastError"].as_str().unwrap_or_default();
+        if message.contains("body size limit exceeded") {
             break;
         }
         // On a busy machine, some scrapes time out instead.
-        assert!(begun.elapsed() < scaled(std::time::Duration::from_secs(20)), "{targets}");
+        assert!(started.elapsed() < scaled(std::time::Duration::from_secs(20)), "{targets}");
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
 }
@@ -120,10 +124,10 @@ async fn scrape_negotiates_utf8_metric_names() {
         page(if whole { "{\"http.server.duration\"} 1\n" } else { "http_server_duration 1\n" })
     })
     .await;
-    let door = Fixture::open(&job(at, ""));
-    door.sees("sum({\"http.server.duration\"})", &[("{}", "1")]).await;
-    let door = Fixture::open(&job(at, "metric_name_escaping_scheme: underscores"));
-    door.sees("sum(http_server_duration)", &[("{}", "1")]).await;
+    let fixture = Fixture::open(&job(at, ""));
+    fixture.wait_for_result("sum({\"http.server.duration\"})", &[("{}", "1")]).await;
+    let fixture = Fixture::open(&job(at, "metric_name_escaping_scheme: underscores"));
+    fixture.wait_for_result("sum(http_server_duration)", &[("{}", "1")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -150,19 +154,19 @@ async fn exceeded_limits_fail_the_scrape_with_a_reason() {
             _ => page(PAGE),
         })
         .await;
-        let door = Fixture::open(&job(at, limit));
-        door.sees("sum(up)", &[("{}", "0")]).await;
-        assert!(door.query("a").await.is_empty(), "{limit}");
+        let fixture = Fixture::open(&job(at, limit));
+        fixture.wait_for_result("sum(up)", &[("{}", "0")]).await;
+        assert!(fixture.query("a").await.is_empty(), "{limit}");
         // A rejected scrape creates no series. These five describe the scrape itself.
-        let (_, status) = door.get("/api/v1/status/tsdb").await;
+        let (_, status) = fixture.get("/api/v1/status/tsdb").await;
         assert_eq!(status["data"]["headStats"]["numSeries"], 5, "{limit}");
-        let (_, targets) = door.get("/api/v1/targets?state=active").await;
+        let (_, targets) = fixture.get("/api/v1/targets?state=active").await;
         let error = targets["data"]["activeTargets"][0]["lastError"].to_string();
         assert!(error.contains(why), "{limit}: {error}");
     }
     let at = serve(|_| Response::new(PAGE.into())).await;
-    let door = Fixture::open(&job(at, "fallback_scrape_protocol: PrometheusText0.0.4"));
-    door.sees("sum(up)", &[("{}", "1")]).await;
+    let fixture = Fixture::open(&job(at, "fallback_scrape_protocol: PrometheusText0.0.4"));
+    fixture.wait_for_result("sum(up)", &[("{}", "1")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -180,8 +184,8 @@ async fn targets_are_discovered_from_files_http_registry_and_dns() {
         }
     })
     .await;
-    let dir = tempfile::tempdir().expect("a folder");
-    std::fs::create_dir(dir.path().join("sd")).expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::create_dir(dir.path().join("sd")).expect("a directory");
     let config = format!(
         "global: {{scrape_interval: 200ms}}\nscrape_configs:\n\
          - job_name: files\n  file_sd_configs: [{{files: [\"sd/*.yml\"], refresh_interval: 1s}}]\n\
@@ -207,24 +211,26 @@ async fn targets_are_discovered_from_files_http_registry_and_dns() {
         Ok(vec![labels("a", "true"), labels("b", "false")])
     };
     let around = ClusterContext { registry: Arc::new(registry), ..ClusterContext::standalone() };
-    let door = Fixture { monitor: start(dir.path(), around), dir };
-    let file = door.dir.path().join("sd/one.yml");
+    let fixture = Fixture { monitor: start(dir.path(), around), dir };
+    let file = fixture.dir.path().join("sd/one.yml");
     let write = |text: String| std::fs::write(&file, text).expect("written");
     write(format!("- targets: [\"{at}\"]\n  labels: {{from: file}}\n"));
-    door.sees("count(up{job=\"files\",from=\"file\",file=\"one.yml\"})", &[("{}", "1")]).await;
-    door.sees("count(up{job=\"http\",from=\"http\"})", &[("{}", "1")]).await;
-    door.sees("count(up{job=\"registry\",instance=\"a\"})", &[("{}", "1")]).await;
-    door.sees("count(up{job=\"registry\"})", &[("{}", "1")]).await;
-    door.sees("count(up{job=\"dns\"} == 1)", &[("{}", "1")]).await;
+    fixture
+        .wait_for_result("count(up{job=\"files\",from=\"file\",file=\"one.yml\"})", &[("{}", "1")])
+        .await;
+    fixture.wait_for_result("count(up{job=\"http\",from=\"http\"})", &[("{}", "1")]).await;
+    fixture.wait_for_result("count(up{job=\"registry\",instance=\"a\"})", &[("{}", "1")]).await;
+    fixture.wait_for_result("count(up{job=\"registry\"})", &[("{}", "1")]).await;
+    fixture.wait_for_result("count(up{job=\"dns\"} == 1)", &[("{}", "1")]).await;
     // An unparsable file keeps its targets. An empty list removes them.
     write("nonsense: [".into());
     tokio::time::sleep(Duration::from_millis(2_500)).await;
-    assert_eq!(door.query("up{job=\"files\"}").await.len(), 1);
+    assert_eq!(fixture.query("up{job=\"files\"}").await.len(), 1);
     write("[]".into());
-    door.sees("count(up{job=\"files\"})", &[]).await;
+    fixture.wait_for_result("count(up{job=\"files\"})", &[]).await;
     assert!(failing.load(Ordering::Relaxed) > 1);
-    assert_eq!(door.query("up{job=\"http\"}").await.len(), 1);
-    let (_, targets) = door.get("/api/v1/targets?state=dropped").await;
+    assert_eq!(fixture.query("up{job=\"http\"}").await.len(), 1);
+    let (_, targets) = fixture.get("/api/v1/targets?state=dropped").await;
     assert_eq!(targets["data"]["droppedTargetCounts"]["registry"], 1, "{targets}");
 }
 
@@ -250,27 +256,29 @@ async fn scrape_authenticates_and_follows_redirects() {
     let more = "metrics_path: /METRICS\nparams: {module: [a, b]}\nbasic_auth: {username: u, password_file: pw}\n\
                 http_headers: {X-Tenant: {values: [one]}}";
     for path in ["/metrics", "/old"] {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("pw"), "pass\n").expect("written");
         let config = job(at, &more.replace("/METRICS", path));
         std::fs::write(dir.path().join("prometheus.yml"), config).expect("written");
-        let door = Fixture { monitor: start(dir.path(), ClusterContext::standalone()), dir };
-        door.sees("sum(up)", &[("{}", "1")]).await;
+        let fixture = Fixture { monitor: start(dir.path(), ClusterContext::standalone()), dir };
+        fixture.wait_for_result("sum(up)", &[("{}", "1")]).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_members_are_scraped_without_configuration() {
     let at = serve(|_| page("v 1\n")).await;
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let members = move || vec![Labels::new([("__address__", &*at.to_string()), (NODE, "n1")])];
     let job = Job::new("own", Duration::from_millis(200));
     let around = ClusterContext { job, members: Arc::new(members), ..ClusterContext::standalone() };
-    let door = Fixture { monitor: start(dir.path(), around), dir };
-    door.sees("count(node_status{job=\"own\",node=\"n1\"} == 1)", &[("{}", "1")]).await;
-    door.sees("count(v{job=\"own\",node=\"n1\"} == 1)", &[("{}", "1")]).await;
+    let fixture = Fixture { monitor: start(dir.path(), around), dir };
+    fixture
+        .wait_for_result("count(node_status{job=\"own\",node=\"n1\"} == 1)", &[("{}", "1")])
+        .await;
+    fixture.wait_for_result("count(v{job=\"own\",node=\"n1\"} == 1)", &[("{}", "1")]).await;
     // Rules that count members aggregate by every label except the instance.
-    door.sees("count(up{job=\"own\",node=\"\"} == 1)", &[("{}", "1")]).await;
+    fixture.wait_for_result("count(up{job=\"own\",node=\"\"} == 1)", &[("{}", "1")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -283,9 +291,9 @@ async fn scraped_exemplars_are_stored() {
         page.body(PAGE.into()).expect("a response")
     })
     .await;
-    let door = Fixture::open(&job(at, ""));
-    door.sees("sum(took_count)", &[("{}", "4")]).await;
-    let (_, found) = door
+    let fixture = Fixture::open(&job(at, ""));
+    fixture.wait_for_result("sum(took_count)", &[("{}", "4")]).await;
+    let (_, found) = fixture
         .get("/api/v1/query_exemplars?query=rate(took_bucket[5m])&start=0&end=99999999999")
         .await;
     let all = found["data"].as_array().expect("a list");
@@ -303,32 +311,34 @@ async fn scraped_exemplars_are_stored() {
 #[tokio::test(flavor = "multi_thread")]
 async fn exceeding_target_limit_marks_all_targets_down() {
     let at = serve(|_| page(PAGE)).await;
-    let door = Fixture::open(&format!(
+    let fixture = Fixture::open(&format!(
         "scrape_configs:\n- job_name: t\n  scrape_interval: 200ms\n  target_limit: 1\n  static_configs: \
          [{{targets: [\"{at}\", \"localhost:{}\"]}}]\n",
         at.port()
     ));
-    door.sees("count(up == 0)", &[("{}", "2")]).await;
-    let (_, targets) = door.get("/api/v1/targets").await;
+    fixture.wait_for_result("count(up == 0)", &[("{}", "2")]).await;
+    let (_, targets) = fixture.get("/api/v1/targets").await;
     assert!(targets.to_string().contains("target_limit exceeded"), "{targets}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn honor_labels_keeps_empty_label_empty() {
     let at = serve(|_| page("a{instance=\"\",job=\"orig\"} 1\n")).await;
-    let door = Fixture::open(&job(at, "honor_labels: true"));
-    door.sees("a", &[("{\"__name__\":\"a\",\"env\":\"prod\",\"job\":\"orig\"}", "1")]).await;
+    let fixture = Fixture::open(&job(at, "honor_labels: true"));
+    fixture
+        .wait_for_result("a", &[("{\"__name__\":\"a\",\"env\":\"prod\",\"job\":\"orig\"}", "1")])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn extreme_timestamps_do_not_break_ingestion() {
     let at =
         serve(|_| page("now 1\nfar 1 9223372036854775807\npast 1 -9223372036854775808\n")).await;
-    let door = Fixture::open(&job(at, ""));
-    door.sees("sum(now)", &[("{}", "1")]).await;
+    let fixture = Fixture::open(&job(at, ""));
+    fixture.wait_for_result("sum(now)", &[("{}", "1")]).await;
     tokio::time::sleep(Duration::from_millis(600)).await;
-    door.sees("sum(now)", &[("{}", "1")]).await;
-    let (_, status) = door.get("/api/v1/status/tsdb").await;
+    fixture.wait_for_result("sum(now)", &[("{}", "1")]).await;
+    let (_, status) = fixture.get("/api/v1/status/tsdb").await;
     let newest = status["data"]["headStats"]["maxTime"].as_i64().expect("a time");
     assert!(newest < common::now_ms() + 600_000, "{newest}");
 }
@@ -352,8 +362,8 @@ async fn credentials_are_not_forwarded_on_cross_origin_redirect() {
     })
     .await;
     let more = "bearer_token: hush\nhttp_headers: {X-Token: {secrets: [hush]}}";
-    let door = Fixture::open(&job(at, more));
-    door.sees("sum(up)", &[("{}", "1")]).await;
+    let fixture = Fixture::open(&job(at, more));
+    fixture.wait_for_result("sum(up)", &[("{}", "1")]).await;
     let seen = seen.lock().expect("whole").clone();
     assert!(
         seen.contains("user-agent") && !seen.contains("hush") && !seen.contains("authorization"),

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use synod_monitor::ClusterContext;
 use synod_testkit::scaled;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns a configuration that scrapes this address with these TLS settings.
 fn config(address: SocketAddr, tls: &str) -> String {
@@ -35,9 +35,9 @@ async fn target_certificate_is_verified_against_the_ca() {
         ("ca_file: DIR/ca.pem, server_name: other.test", "0", "certificate"),
         ("", "0", "certificate"),
     ] {
-        let door = Fixture::open(&config(at, tls));
-        door.sees("sum(up)", &[("{}", up)]).await;
-        let (_, targets) = door.get("/api/v1/targets").await;
+        let fixture = Fixture::open(&config(at, tls));
+        fixture.wait_for_result("sum(up)", &[("{}", up)]).await;
+        let (_, targets) = fixture.get("/api/v1/targets").await;
         let error = targets["data"]["activeTargets"][0]["lastError"].to_string();
         assert!(error.contains(why), "{tls}: {error}");
     }
@@ -48,8 +48,8 @@ async fn scrape_presents_client_certificate() {
     let at = serve_tls("a 1\n", true).await;
     let ours = "ca_file: DIR/ca.pem, cert_file: DIR/client.pem, key_file: DIR/client.key";
     for (tls, up) in [(ours, "1"), ("ca_file: DIR/ca.pem", "0")] {
-        let door = Fixture::open(&config(at, tls));
-        door.sees("sum(up)", &[("{}", up)]).await;
+        let fixture = Fixture::open(&config(at, tls));
+        fixture.wait_for_result("sum(up)", &[("{}", up)]).await;
     }
 }
 
@@ -67,8 +67,8 @@ async fn alertmanager(known: bool, password: &'static str) -> (SocketAddr, Taken
     let (wanted, taken) = (format!("Basic {pair}"), Taken::default());
     let list = taken.clone();
     let at = serve_tls_with(known, move |request: Request<Bytes>| {
-        let told = request.headers().get("authorization").and_then(|v| v.to_str().ok());
-        let good = password.is_empty() || told == Some(&wanted);
+        let message = request.headers().get("authorization").and_then(|v| v.to_str().ok());
+        let good = password.is_empty() || message == Some(&wanted);
         if good {
             assert_eq!(request.uri().path(), "/api/v2/alerts");
             let body: Value = serde_json::from_slice(request.body()).expect("JSON");
@@ -83,7 +83,7 @@ async fn alertmanager(known: bool, password: &'static str) -> (SocketAddr, Taken
 
 /// Starts a monitor that sends its alert to this Alertmanager with these settings.
 fn alerting(at: SocketAddr, how: &str) -> Fixture {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let write = |name: &str, text: &str| {
         std::fs::write(dir.path().join(name), text).expect("written");
     };
@@ -101,53 +101,53 @@ fn alerting(at: SocketAddr, how: &str) -> Fixture {
 }
 
 /// Waits until the alert is delivered (true) or an attempt fails (false).
-async fn is_told(door: &Fixture, at: SocketAddr, taken: &Taken) -> bool {
+async fn is_told(fixture: &Fixture, at: SocketAddr, taken: &Taken) -> bool {
     let failed = format!(
         "synod_monitor_notifications_failed_total{{receiver=\"https://{at}/api/v2/alerts\"}} "
     );
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         if let Some(alert) = taken.lock().expect("whole").first() {
             assert_eq!(alert["labels"]["alertname"], "Always", "{alert}");
             return true;
         }
-        let page = door.page();
+        let page = fixture.page();
         let count = page.lines().find_map(|line| line.strip_prefix(&failed));
         if count.is_some_and(|count| count != "0") {
             return false;
         }
-        assert!(begun.elapsed() < scaled(PATIENCE), "neither told nor failed: {count:?}");
+        assert!(started.elapsed() < scaled(TIMEOUT), "neither told nor failed: {count:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn alertmanager_certificate_is_verified_against_the_ca() {
-    for (how, told) in [
+    for (how, message) in [
         ("tls_config: {ca_file: DIR/ca.pem}", true),
         ("tls_config: {insecure_skip_verify: true}", true),
         ("tls_config: {ca_file: DIR/ca.pem, server_name: other.test}", false),
         ("timeout: 5s", false),
     ] {
         let (at, taken) = alertmanager(false, "").await;
-        let door = alerting(at, how);
-        assert_eq!(is_told(&door, at, &taken).await, told, "{how}");
+        let fixture = alerting(at, how);
+        assert_eq!(is_told(&fixture, at, &taken).await, message, "{how}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn notifier_presents_client_certificate() {
     let ours = "ca_file: DIR/ca.pem, cert_file: DIR/client.pem, key_file: DIR/client.key";
-    for (tls, told) in [(ours, true), ("ca_file: DIR/ca.pem", false)] {
+    for (tls, message) in [(ours, true), ("ca_file: DIR/ca.pem", false)] {
         let (at, taken) = alertmanager(true, "").await;
-        let door = alerting(at, &format!("tls_config: {{{tls}}}"));
-        assert_eq!(is_told(&door, at, &taken).await, told, "{tls}");
+        let fixture = alerting(at, &format!("tls_config: {{{tls}}}"));
+        assert_eq!(is_told(&fixture, at, &taken).await, message, "{tls}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn notifier_sends_basic_auth() {
-    for (auth, told) in [
+    for (auth, message) in [
         ("basic_auth: {username: synod, password: secret}", true),
         // A relative path is resolved against the configuration's directory.
         ("basic_auth: {username: synod, password_file: password}", true),
@@ -155,7 +155,7 @@ async fn notifier_sends_basic_auth() {
         ("timeout: 5s", false),
     ] {
         let (at, taken) = alertmanager(false, "secret").await;
-        let door = alerting(at, &format!("tls_config: {{ca_file: DIR/ca.pem}}\n    {auth}"));
-        assert_eq!(is_told(&door, at, &taken).await, told, "{auth}");
+        let fixture = alerting(at, &format!("tls_config: {{ca_file: DIR/ca.pem}}\n    {auth}"));
+        assert_eq!(is_told(&fixture, at, &taken).await, message, "{auth}");
     }
 }

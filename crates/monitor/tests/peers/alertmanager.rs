@@ -16,7 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 use synod_monitor::ClusterContext;
 use synod_testkit::{require_peer, scaled};
 
-const PATIENCE: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// An Alertmanager process, killed on drop.
 struct Alertmanager {
@@ -32,7 +32,7 @@ impl Alertmanager {
         let package = package.canonicalize().unwrap_or(package);
         let program = package.join("bin/prometheus-alertmanager");
         require_peer(&program);
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let config = format!(
             "route: {{receiver: hook, group_by: [alertname], group_wait: 100ms, group_interval: 500ms, \
              repeat_interval: 1h}}\nreceivers: [{{name: hook, webhook_configs: [{{url: '{receiver}'}}]}}]\n"
@@ -54,10 +54,10 @@ impl Alertmanager {
             .spawn()
             .expect("it starts");
         let server = Alertmanager { process, port, dir };
-        let begun = Instant::now();
+        let started = Instant::now();
         while server.ask("GET", "/-/ready", "").is_none() {
             let log = std::fs::read_to_string(server.dir.path().join("log")).unwrap_or_default();
-            assert!(begun.elapsed() < scaled(PATIENCE), "{log}");
+            assert!(started.elapsed() < scaled(TIMEOUT), "{log}");
             std::thread::sleep(Duration::from_millis(50));
         }
         server
@@ -102,20 +102,20 @@ fn free_port() -> u16 {
 }
 
 async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         if let Some(found) = look() {
             return found;
         }
-        assert!(begun.elapsed() < scaled(PATIENCE), "{what}");
+        assert!(started.elapsed() < scaled(TIMEOUT), "{what}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn alertmanager_groups_silences_and_resolves_our_alerts() {
-    let heard: Arc<Mutex<Vec<Value>>> = Arc::default();
-    let list = heard.clone();
+    let received: Arc<Mutex<Vec<Value>>> = Arc::default();
+    let list = received.clone();
     let hook = serve(move |request: Request<Bytes>| {
         let body = serde_json::from_slice(request.body()).expect("JSON");
         list.lock().expect("whole").push(body);
@@ -123,7 +123,7 @@ async fn alertmanager_groups_silences_and_resolves_our_alerts() {
     })
     .await;
     let server = Alertmanager::start(&format!("http://{hook}/"));
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let rules = "groups: [{name: g, interval: 200ms, rules: [{alert: High, expr: x > 5, \
                  labels: {severity: page}, annotations: {summary: '{{ $labels.job }}: {{ $value }}'}}]}]";
     std::fs::write(dir.path().join("r.yml"), rules).expect("the rules");
@@ -133,28 +133,28 @@ async fn alertmanager_groups_silences_and_resolves_our_alerts() {
         server.port
     );
     std::fs::write(dir.path().join("prometheus.yml"), config).expect("the configuration");
-    let door = Fixture { monitor: common::start(dir.path(), ClusterContext::standalone()), dir };
+    let fixture = Fixture { monitor: common::start(dir.path(), ClusterContext::standalone()), dir };
     let push = async |job: &str, value: u32| {
         let text = format!("x {value}\n");
-        let answer = door.send(Method::PUT, &format!("/metrics/job/{job}"), &[], text).await;
+        let answer = fixture.send(Method::PUT, &format!("/metrics/job/{job}"), &[], text).await;
         assert_eq!(answer.status(), StatusCode::OK);
     };
 
     push("a", 6).await;
-    let told =
-        until("its receiver is told", || heard.lock().expect("whole").first().cloned()).await;
+    let message =
+        until("its receiver is told", || received.lock().expect("whole").first().cloned()).await;
     assert_eq!(
-        (&told["status"], &told["groupLabels"]),
+        (&message["status"], &message["groupLabels"]),
         (&json!("firing"), &json!({"alertname": "High"}))
     );
     let labels = json!({"alertname": "High", "job": "a", "region": "eu", "severity": "page"});
-    assert_eq!(told["alerts"][0]["labels"], labels);
-    assert_eq!(told["alerts"][0]["annotations"], json!({"summary": "a: 6"}));
+    assert_eq!(message["alerts"][0]["labels"], labels);
+    assert_eq!(message["alerts"][0]["annotations"], json!({"summary": "a: 6"}));
     let known = server.alerts();
     assert_eq!(known.len(), 1);
     assert_eq!(known[0]["status"]["state"], "active");
     // The fingerprint identifies the alert. Our webhooks compute it the same way.
-    assert_eq!(known[0]["fingerprint"], told["alerts"][0]["fingerprint"]);
+    assert_eq!(known[0]["fingerprint"], message["alerts"][0]["fingerprint"]);
 
     let time = |from_now: u64| {
         let at = SystemTime::now() + Duration::from_secs(from_now);
@@ -175,12 +175,12 @@ async fn alertmanager_groups_silences_and_resolves_our_alerts() {
 
     push("a", 1).await;
     let end = until("its receiver hears of the end", || {
-        let heard = heard.lock().expect("whole");
-        heard.iter().find(|m| m["status"] == "resolved").cloned()
+        let received = received.lock().expect("whole");
+        received.iter().find(|m| m["status"] == "resolved").cloned()
     })
     .await;
     assert_eq!(end["alerts"][0]["labels"], labels);
-    let heard = heard.lock().expect("whole");
-    let of_b = heard.iter().any(|m| m["alerts"].to_string().contains("\"job\":\"b\""));
-    assert!(!of_b, "the silenced one was told of: {heard:?}");
+    let received = received.lock().expect("whole");
+    let of_b = received.iter().any(|m| m["alerts"].to_string().contains("\"job\":\"b\""));
+    assert!(!of_b, "the silenced one was told of: {received:?}");
 }

@@ -60,9 +60,9 @@ fn begin(dir: &Path) -> Monitor {
 }
 
 fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let begun = Instant::now();
+    let started = Instant::now();
     while !done() {
-        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "not yet: {what}");
+        assert!(started.elapsed() < scaled(Duration::from_secs(30)), "not yet: {what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -131,14 +131,14 @@ async fn fill(dir: &Path, monitor: &Monitor) -> i64 {
 
 /// Waits until samples older than the given time have left the head.
 async fn leaves_the_head(monitor: &Monitor, until: i64) {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let (_, stats) = ask(monitor, "/api/v1/status/tsdb", &[]).await;
         let oldest = stats["data"]["headStats"]["minTime"].as_i64().expect("a time");
         if oldest >= until {
             return;
         }
-        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "no blocks: {oldest}");
+        assert!(started.elapsed() < scaled(Duration::from_secs(30)), "no blocks: {oldest}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -155,7 +155,7 @@ fn promtool(args: &[&str]) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn blocks_are_readable_by_promtool_and_after_restart() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let monitor = begin(dir.path());
     let first = fill(dir.path(), &monitor).await;
     let wanted: Vec<(i64, f64)> = (0..600).map(|r| (first + r * 1_000, (r + 7) as f64)).collect();
@@ -171,12 +171,12 @@ async fn blocks_are_readable_by_promtool_and_after_restart() {
     assert_eq!(series["data"].as_array().map(Vec::len), Some(10));
     monitor.close();
 
-    let folder = dir.path().join("series/blocks");
-    let folder = folder.to_str().expect("a name");
-    let listed = promtool(&["tsdb", "list", folder]).lines().count() - 1;
+    let directory = dir.path().join("series/blocks");
+    let directory = directory.to_str().expect("a name");
+    let listed = promtool(&["tsdb", "list", directory]).lines().count() - 1;
     assert_eq!(listed, blocks(dir.path()).len());
     let mut dumped = BTreeMap::<String, Vec<(i64, f64)>>::new();
-    for line in promtool(&["tsdb", "dump", folder]).lines() {
+    for line in promtool(&["tsdb", "dump", directory]).lines() {
         let (name, rest) = line.rsplit_once("} ").expect("labels");
         let (value, at) = rest.split_once(' ').expect("a time");
         let sample = (at.parse().expect("a time"), value.parse().expect("a number"));
@@ -194,7 +194,7 @@ async fn blocks_are_readable_by_promtool_and_after_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_log_is_quarantined_and_blocks_are_kept() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let monitor = begin(dir.path());
     let first = fill(dir.path(), &monitor).await;
     monitor.close();
@@ -219,7 +219,7 @@ async fn corrupt_log_is_quarantined_and_blocks_are_kept() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn storage_failure_is_reported_and_retried() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     std::fs::write(dir.path().join("series"), "in the way").expect("a file");
     let monitor = begin(dir.path());
     assert!(monitor.log_failure().is_some() && monitor.blocks_failure().is_some());
@@ -246,7 +246,7 @@ async fn storage_failure_is_reported_and_retried() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn out_of_order_samples_are_accepted_within_window() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let monitor = begin(dir.path());
     let first = fill(dir.path(), &monitor).await;
     let (status, why) = write(&monitor, first + 500, 0.5).await;
@@ -286,15 +286,15 @@ async fn out_of_order_samples_are_accepted_within_window() {
     let again = samples(&monitor, 0, first - 1).await;
     assert_eq!(again[..all.len()], all[..]);
     monitor.close();
-    let folder = dir.path().join("series/blocks");
-    let found = promtool(&["tsdb", "dump", folder.to_str().expect("a name")]);
+    let directory = dir.path().join("series/blocks");
+    let found = promtool(&["tsdb", "dump", directory.to_str().expect("a name")]);
     let late = format!("n=\"3\"}} 300503 {}", first + 300_500);
     assert!(found.contains(&late), "{late}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exemplars_are_selected_by_query_selectors() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let monitor = begin(dir.path());
     let series =
         |job: &str| Labels::new([("__name__", "requests_bucket"), ("job", job), ("le", "1")]);

@@ -274,7 +274,7 @@ async fn compare(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn native_histograms_match_prometheus_in_head_and_blocks() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let monitor = begin(dir.path());
     let server = Prometheus::start(None);
     let base = (now_ms() - 3_600_000) / 60_000 * 60_000;
@@ -318,7 +318,7 @@ async fn native_histograms_match_prometheus_in_head_and_blocks() {
         request.series.retain(|s| s.labels[0].value != "level");
         server.write(&request);
     }
-    let other = tempfile::tempdir().expect("a folder");
+    let other = tempfile::tempdir().expect("a directory");
     server.snapshot(&other.path().join("series/blocks"));
     let ours = begin(other.path());
     let compared = compare(&ours, &server, &moments, &mut wrong).await;
@@ -368,37 +368,40 @@ async fn scrape_uses_protobuf_when_configured() {
         answer.header("content-type", kind).body(body.into()).expect("a response")
     })
     .await;
-    let door =
+    let fixture =
         Fixture::open(&job(at, "metric_relabel_configs: [{target_label: y, replacement: z}]"));
-    door.sees("sum(took_count)", &[("{}", "5")]).await;
-    drop(door);
+    fixture.wait_for_result("sum(took_count)", &[("{}", "5")]).await;
+    drop(fixture);
     let more = "scrape_native_histograms: true\n  \
                 metric_relabel_configs: [{target_label: y, replacement: z}]";
-    let door = Fixture::open(&job(at, more));
+    let fixture = Fixture::open(&job(at, more));
     let labels = format!("{{\"instance\":\"{at}\",\"job\":\"t\",\"path\":\"/a\",\"y\":\"z\"}}");
-    door.sees("histogram_count(took)", &[(&labels, "7")]).await;
-    door.sees("histogram_fraction(1, 2, took)", &[(&labels, &(4.0 / 7.0).to_string())]).await;
-    door.sees("sum(scrape_samples_scraped)", &[("{}", "1")]).await;
-    door.sees("count(took_bucket)", &[]).await;
+    fixture.wait_for_result("histogram_count(took)", &[(&labels, "7")]).await;
+    fixture
+        .wait_for_result("histogram_fraction(1, 2, took)", &[(&labels, &(4.0 / 7.0).to_string())])
+        .await;
+    fixture.wait_for_result("sum(scrape_samples_scraped)", &[("{}", "1")]).await;
+    fixture.wait_for_result("count(took_bucket)", &[]).await;
     // A series that disappears from the target goes stale.
     gone.store(true, Ordering::Relaxed);
-    door.sees("histogram_count(took)", &[]).await;
-    drop(door);
-    let door = Fixture::open(&job(at, "scrape_protocols: [PrometheusText0.0.4]"));
-    door.sees("sum(took_count)", &[("{}", "5")]).await;
-    drop(door);
+    fixture.wait_for_result("histogram_count(took)", &[]).await;
+    drop(fixture);
+    let fixture = Fixture::open(&job(at, "scrape_protocols: [PrometheusText0.0.4]"));
+    fixture.wait_for_result("sum(took_count)", &[("{}", "5")]).await;
+    drop(fixture);
     // Scrape a real Prometheus. Skip 3.x: it exposes native histograms alongside classic ones, and
     // we ingest only the native ones from a job that lists this protocol.
     if native_peer::newer().is_some() {
         return;
     }
     let server = Prometheus::start(None);
-    let door = Fixture::open(&job(server.address(), "scrape_protocols: [PrometheusProto]"));
-    door.sees("count(prometheus_build_info)", &[("{}", "1")]).await;
-    door.sees("sum(up)", &[("{}", "1")]).await;
-    door.sees(
-        "count(count by (le) (prometheus_http_request_duration_seconds_bucket)) > bool 5",
-        &[("{}", "1")],
-    )
-    .await;
+    let fixture = Fixture::open(&job(server.address(), "scrape_protocols: [PrometheusProto]"));
+    fixture.wait_for_result("count(prometheus_build_info)", &[("{}", "1")]).await;
+    fixture.wait_for_result("sum(up)", &[("{}", "1")]).await;
+    fixture
+        .wait_for_result(
+            "count(count by (le) (prometheus_http_request_duration_seconds_bucket)) > bool 5",
+            &[("{}", "1")],
+        )
+        .await;
 }

@@ -191,9 +191,12 @@ fn select_members(op: Aggregation, numbers: &[f64], group: Group) -> Vec<Column>
     let mut rank = vec![usize::MAX; kept.len()];
     for (step, &number) in numbers.iter().enumerate() {
         let ranks = matches!(op, Aggregation::Topk | Aggregation::Bottomk);
-        let takes = |i: &usize| match ranks {
-            true => !is_stale(group.members[*i].values[step]),
-            false => group.members[*i].has(step),
+        let takes = |i: &usize| {
+            if ranks {
+                !is_stale(group.members[*i].values[step])
+            } else {
+                group.members[*i].has(step)
+            }
         };
         let mut present: Vec<usize> = (0..kept.len()).filter(takes).collect();
         let value = |i: &usize| group.members[*i].values[step];

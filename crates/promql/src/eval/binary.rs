@@ -118,9 +118,10 @@ impl Evaluator<'_> {
         let BinarySpec { op, returns_bool, matching, .. } = spec;
         let swapped = matching.cardinality == Cardinality::OneToMany;
         let (mut many, mut one) = if swapped { (right, left) } else { (left, right) };
-        let (fill_many, fill_one) = match swapped {
-            true => (matching.fill_right, matching.fill_left),
-            false => (matching.fill_left, matching.fill_right),
+        let (fill_many, fill_one) = if swapped {
+            (matching.fill_right, matching.fill_left)
+        } else {
+            (matching.fill_left, matching.fill_right)
         };
         let fill = |value: Option<f64>, of: &[Column], side: &[Column]| {
             value.map_or(Vec::new(), |value| fill_columns(of, side, matching, value))

@@ -73,7 +73,7 @@ impl Evaluator<'_> {
         texts: &[String],
     ) -> Result<Vec<Column>, Error> {
         let [to, separator, from @ ..] = texts else {
-            return Err(Error::execution("label_join takes two strings and more"));
+            return Err(Error::execution("label_join takes at least two strings"));
         };
         check_name(to, "destination", "label_join")?;
         for name in from {

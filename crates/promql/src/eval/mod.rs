@@ -469,7 +469,7 @@ impl Evaluator<'_> {
                 self.binary(by, left, right)
             }
             Expr::Matrix { .. } | Expr::Subquery { .. } => {
-                Err(Error::execution("a range vector has no value at a moment"))
+                Err(Error::execution("a range vector cannot be used here"))
             }
         }
     }

@@ -147,9 +147,10 @@ impl Evaluator<'_> {
             }
             _ => {
                 self.annotate_ignored(spec, group);
-                match numbers.is_empty() {
-                    true => StepValue::Absent,
-                    false => StepValue::Float(aggregate_floats(spec.op, numbers, param)),
+                if numbers.is_empty() {
+                    StepValue::Absent
+                } else {
+                    StepValue::Float(aggregate_floats(spec.op, numbers, param))
                 }
             }
         }
@@ -497,9 +498,10 @@ impl Evaluator<'_> {
             ..Histogram::default()
         };
         let initial = if reset_at_once { &nothing } else { &*first.value };
-        let coarsest = match counter {
-            true => all[1..].iter().map(|h| h.value.schema).min().unwrap_or(initial.schema),
-            false => last.value.schema,
+        let coarsest = if counter {
+            all[1..].iter().map(|h| h.value.schema).min().unwrap_or(initial.schema)
+        } else {
+            last.value.schema
         };
         if counter && all[1..].iter().any(|h| h.value.is_custom() != initial.is_custom()) {
             return Err(IncompatibleLayout);
@@ -557,10 +559,7 @@ impl Evaluator<'_> {
             result.hint = ResetHint::Gauge;
         }
         let result = result.compacted();
-        match rate {
-            true => result.divided((ended - initial) as f64 / 1_000.0).into(),
-            false => result.into(),
-        }
+        if rate { result.divided((ended - initial) as f64 / 1_000.0).into() } else { result.into() }
     }
 }
 

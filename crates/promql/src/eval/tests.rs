@@ -76,8 +76,8 @@ fn generated_label_values_count_toward_sample_limit() {
     let first = "label_replace(vector(1), \"a\", \"0123456789\", \"\", \"\")";
     for wrap in [&joined as &dyn Fn(&str) -> String, &replaced] {
         let query = (0..10).fold(first.to_owned(), |inner, _| wrap(&inner));
-        let told = at(&memory(&[]), 0, &query).concat();
-        assert!(told.contains("too many samples"), "{told}");
+        let reported = at(&memory(&[]), 0, &query).concat();
+        assert!(reported.contains("too many samples"), "{reported}");
         assert_eq!(at(&memory(&[]), 0, &wrap(first)).len(), 1);
     }
 }
@@ -246,7 +246,7 @@ fn label_date_and_scalar_functions_are_evaluated() {
 
 #[test]
 fn parse_errors_include_the_position() {
-    for (query, told) in [
+    for (query, reported) in [
         ("", "1:1: parse error: no expression found in input"),
         ("sum(", "1:5: parse error: unexpected end of input"),
         ("{}", "1:1: parse error: vector selector must contain at least one non-empty matcher"),
@@ -258,7 +258,7 @@ fn parse_errors_include_the_position() {
             "1:6: parse error: expected type range vector in call to function \"rate\", got instant vector",
         ),
     ] {
-        assert_eq!(parse(query).expect_err(query).to_string(), told, "{query}");
+        assert_eq!(parse(query).expect_err(query).to_string(), reported, "{query}");
     }
     let deep = "(".repeat(100_000);
     assert!(parse(&deep).expect_err("too deep").to_string().contains("nests deeper"));
@@ -294,7 +294,7 @@ fn annotations_include_the_position() {
         "h_bucket{le=\"+Inf\"} | 3 3 3 3",
         "bad_bucket{le=\"x\"} | 1 1 1 1",
     ]);
-    let told = |query: &str| {
+    let reported = |query: &str| {
         let node = parse(query).expect(query);
         let (_, notes) =
             evaluate_annotated(&node, QueryRange::instant(30_000), &m, Limits::default())
@@ -306,22 +306,29 @@ fn annotations_include_the_position() {
         notes.into_iter().map(one).collect::<Vec<_>>()
     };
     assert!(
-        told("sum(rate(a_total[30s])) + histogram_quantile(0.9, a_total{le=\"1\"})").is_empty()
+        reported("sum(rate(a_total[30s])) + histogram_quantile(0.9, a_total{le=\"1\"})").is_empty()
     );
     let counter =
         "metric might not be a counter, name does not end in _total/_sum/_count/_bucket: \"up\"";
-    assert_eq!(told("sum(\n  rate(up[30s]))"), [format!("info 2:8: {counter}")]);
+    assert_eq!(reported("sum(\n  rate(up[30s]))"), [format!("info 2:8: {counter}")]);
     let share = |got: &str| format!("quantile value should be between 0 and 1, got {got}");
-    assert_eq!(told("quantile(1.5, up)"), [format!("warning 1:10: {}", share("1.5"))]);
-    assert_eq!(told("quantile_over_time(-1, up[1m])"), [format!("warning 1:20: {}", share("-1"))]);
+    assert_eq!(reported("quantile(1.5, up)"), [format!("warning 1:10: {}", share("1.5"))]);
     assert_eq!(
-        told("histogram_quantile(NaN, h_bucket)")[0],
+        reported("quantile_over_time(-1, up[1m])"),
+        [format!("warning 1:20: {}", share("-1"))]
+    );
+    assert_eq!(
+        reported("histogram_quantile(NaN, h_bucket)")[0],
         format!("warning 1:20: {}", share("NaN"))
     );
-    let fell = told("histogram_quantile(0.5, h_bucket)");
-    assert!(fell.len() == 1 && fell[0].contains("info 1:25") && fell[0].contains("\"h_bucket\""));
+    let decreasing = reported("histogram_quantile(0.5, h_bucket)");
+    assert!(
+        decreasing.len() == 1
+            && decreasing[0].contains("info 1:25")
+            && decreasing[0].contains("\"h_bucket\"")
+    );
     assert_eq!(
-        told("histogram_quantile(0.5, bad_bucket)"),
+        reported("histogram_quantile(0.5, bad_bucket)"),
         [
             "warning 1:25: bucket label \"le\" is missing or has a malformed value of \"x\" for metric name \
           \"bad_bucket\""

@@ -159,7 +159,7 @@ impl Histogram {
     /// Validates an externally supplied histogram.
     pub fn check(&self) -> Result<(), InvalidHistogram> {
         if !SCHEMAS.contains(&self.schema) && !self.is_custom() {
-            return invalid(format!("the schema {} is not known", self.schema));
+            return invalid(format!("unknown schema {}", self.schema));
         }
         if self.len() + self.bounds.len() > BUCKETS_MAX {
             let count = self.len() + self.bounds.len();
@@ -173,15 +173,15 @@ impl Histogram {
         if self.is_custom() {
             self.check_custom()?;
         } else if !self.bounds.is_empty() {
-            return invalid("bounds of custom buckets beside a schema of exponential ones");
+            return invalid("custom bucket bounds with an exponential schema");
         }
         if !(self.zero_threshold >= 0.0 && self.zero_threshold.is_finite()) {
-            return invalid(format!("the zero bucket cannot be {} wide", self.zero_threshold));
+            return invalid(format!("invalid zero bucket width {}", self.zero_threshold));
         }
         let counts = self.positive.iter().chain(&self.negative).map(|(_, count)| *count);
         let all = counts.chain([self.zero_count]);
         if self.hint != ResetHint::Gauge && all.chain([self.count]).any(|count| count < 0.0) {
-            return invalid("a bucket has fewer than no observations");
+            return invalid("a bucket has a negative count");
         }
         self.check_count()
     }
@@ -197,7 +197,7 @@ impl Histogram {
             return invalid("a custom bucket has no bound");
         }
         if !self.negative.is_empty() || self.zero_count != 0.0 || self.zero_threshold != 0.0 {
-            return invalid("custom buckets have no part for negative values or zero");
+            return invalid("custom buckets cannot be combined with negative or zero buckets");
         }
         Ok(())
     }
@@ -269,7 +269,7 @@ impl Histogram {
         let (mut indices, mut next) = (Vec::new(), 0i32);
         for (i, span) in spans.into_iter().enumerate() {
             if i > 0 && span.offset < 0 {
-                return invalid("a span begins before the one before it ends");
+                return invalid("spans overlap");
             }
             if indices.len() + span.length as usize > BUCKETS_MAX || i > BUCKETS_MAX {
                 return invalid(format!("more than {BUCKETS_MAX} buckets"));
@@ -277,7 +277,7 @@ impl Histogram {
             let begin = next.checked_add(span.offset);
             let end = begin.and_then(|begin| begin.checked_add_unsigned(span.length));
             let (Some(begin), Some(end)) = (begin, end) else {
-                return invalid("an index overflows");
+                return invalid("bucket index overflow");
             };
             indices.extend(begin..end);
             next = end;

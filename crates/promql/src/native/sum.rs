@@ -13,10 +13,12 @@ pub(crate) struct HistogramSum {
 
 /// Returns the rounding error of `sum = a + b`.
 fn rounding_error(a: f64, b: f64, sum: f64) -> f64 {
-    match sum.is_finite() {
-        false => 0.0,
-        true if a.abs() >= b.abs() => (a - sum) + b,
-        true => (b - sum) + a,
+    if !sum.is_finite() {
+        0.0
+    } else if a.abs() >= b.abs() {
+        (a - sum) + b
+    } else {
+        (b - sum) + a
     }
 }
 

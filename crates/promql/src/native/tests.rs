@@ -41,13 +41,13 @@ fn invalid_histograms_fail_validation() {
     let refused = |change: fn(&mut Histogram), why: &str| {
         let mut bad = good.clone();
         change(&mut bad);
-        let told = bad.check().expect_err(why).to_string();
-        assert!(told.contains(why), "{told} / {why}");
+        let message = bad.check().expect_err(why).to_string();
+        assert!(message.contains(why), "{message} / {why}");
     };
     refused(|h| h.schema = 9, "schema");
     refused(|h| h.count = 4.0, "observations");
     refused(|h| h.count = 6.0, "observations");
-    refused(|h| h.positive[0].1 = -2.0, "fewer than no");
+    refused(|h| h.positive[0].1 = -2.0, "negative count");
     refused(|h| h.positive.swap(0, 1), "order");
     refused(|h| h.bounds.push(1.0), "bounds");
     refused(|h| h.zero_threshold = f64::NAN, "zero bucket");
@@ -122,9 +122,9 @@ fn counter_resets_are_detected() {
     // A wider zero bucket is not a reset unless it splits a bucket.
     assert!(!reset("{{schema:1 count:11 sum:1 z_bucket_w:1 z_bucket:5 buckets:[0 6]}}"));
     assert!(reset("{{schema:1 count:11 sum:1 z_bucket_w:0.9 z_bucket:5 buckets:[0 6]}}"));
-    let told = "{{schema:1 count:99 sum:1 z_bucket_w:0.01 z_bucket:9 buckets:[45 45]";
-    assert!(!reset(&format!("{told}}}}}")));
-    assert!(reset(&format!("{told} counter_reset_hint:reset}}}}")));
+    let message = "{{schema:1 count:99 sum:1 z_bucket_w:0.01 z_bucket:9 buckets:[45 45]";
+    assert!(!reset(&format!("{message}}}}}")));
+    assert!(reset(&format!("{message} counter_reset_hint:reset}}}}")));
 }
 
 #[test]

@@ -44,7 +44,7 @@ impl fmt::Display for Histogram {
 /// text.
 pub fn read(text: &str) -> Result<(Histogram, &str), InvalidHistogram> {
     let body =
-        text.strip_prefix("{{").ok_or(InvalidHistogram("a histogram begins with {{".into()))?;
+        text.strip_prefix("{{").ok_or(InvalidHistogram("a histogram must begin with {{".into()))?;
     let end = body.find("}}").ok_or(InvalidHistogram("}} is missing".into()))?;
     let (mut rest, behind) = (body[..end].trim_start(), &body[end + 2..]);
     let (mut read, mut offsets) = (Histogram::default(), [0i32; 2]);
@@ -64,7 +64,7 @@ pub fn read(text: &str) -> Result<(Histogram, &str), InvalidHistogram> {
             "n_buckets" => negative = numbers(value)?,
             "custom_values" => read.bounds = numbers(value)?,
             "counter_reset_hint" => read.hint = parse_hint(value)?,
-            _ => return invalid(format!("{name:?} is no part of a histogram")),
+            _ => return invalid(format!("unknown histogram field {name:?}")),
         }
     }
     let placed = |counts: Vec<f64>, offset: i32| {
@@ -74,7 +74,7 @@ pub fn read(text: &str) -> Result<(Histogram, &str), InvalidHistogram> {
     read.positive = placed(positive, offsets[0]);
     read.negative = placed(negative, offsets[1]);
     if read.schema != CUSTOM_SCHEMA && !super::SCHEMAS.contains(&read.schema) {
-        return invalid(format!("the schema {} is not known", read.schema));
+        return invalid(format!("unknown schema {}", read.schema));
     }
     Ok((read, behind))
 }
@@ -82,23 +82,24 @@ pub fn read(text: &str) -> Result<(Histogram, &str), InvalidHistogram> {
 /// Splits off a `name::value` pair and returns it with the remaining text.
 fn split_pair(text: &str) -> Result<(&str, &str, &str), InvalidHistogram> {
     let Some((name, rest)) = text.split_once(':') else {
-        return invalid(format!("{text:?} is no name with a value"));
+        return invalid(format!("expected NAME:VALUE, got {text:?}"));
     };
-    let end = match rest.starts_with('[') {
-        true => rest.find(']').map(|at| at + 1),
-        false => Some(rest.find(char::is_whitespace).unwrap_or(rest.len())),
+    let end = if rest.starts_with('[') {
+        rest.find(']').map(|at| at + 1)
+    } else {
+        Some(rest.find(char::is_whitespace).unwrap_or(rest.len()))
     };
     let Some(end) = end else { return invalid("] is missing") };
     Ok((name.trim_end(), &rest[..end], rest[end..].trim_start()))
 }
 
 fn number(text: &str) -> Result<f64, InvalidHistogram> {
-    text.parse().map_err(|_| InvalidHistogram(format!("{text:?} is no number")))
+    text.parse().map_err(|_| InvalidHistogram(format!("{text:?} is not a number")))
 }
 
 fn numbers(text: &str) -> Result<Vec<f64>, InvalidHistogram> {
     let inner = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
-    let Some(inner) = inner else { return invalid(format!("{text:?} is no list")) };
+    let Some(inner) = inner else { return invalid(format!("{text:?} is not a list")) };
     inner.split_whitespace().map(number).collect()
 }
 
@@ -108,6 +109,6 @@ fn parse_hint(text: &str) -> Result<ResetHint, InvalidHistogram> {
         "reset" => ResetHint::Reset,
         "not_reset" => ResetHint::NoReset,
         "gauge" => ResetHint::Gauge,
-        _ => return invalid(format!("{text:?} says nothing about a reset")),
+        _ => return invalid(format!("invalid counter reset hint {text:?}")),
     })
 }

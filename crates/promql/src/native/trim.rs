@@ -67,9 +67,10 @@ impl Histogram {
             return trim_unbounded(bucket, at, above);
         }
         let below = count * self.fraction_below(bucket, at);
-        match above {
-            true => Remainder { count: below, midpoint: midpoint(lower, at, even) },
-            false => Remainder { count: count - below, midpoint: midpoint(at, upper, even) },
+        if above {
+            Remainder { count: below, midpoint: midpoint(lower, at, even) }
+        } else {
+            Remainder { count: count - below, midpoint: midpoint(at, upper, even) }
         }
     }
 }

@@ -45,7 +45,7 @@ impl Parser {
             Error::parse(node.span.start..place, format!("{name} modifier {reason}"))
         })?;
         if selector.modifier != RangeModifier::Plain {
-            return self.fail("a selector has one of the modifiers anchored and smoothed, once");
+            return self.fail("anchored and smoothed cannot be combined or repeated");
         }
         selector.modifier = edges;
         node.span.end = place;

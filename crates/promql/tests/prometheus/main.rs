@@ -96,7 +96,7 @@ type Row = (BTreeMap<String, String>, Vec<(i64, f64)>);
 
 /// A query result from either side.
 #[derive(Debug)]
-enum Told {
+enum ExpectedText {
     Error(#[allow(dead_code)] String),
     Text(String),
     Rows(Vec<Row>),
@@ -110,26 +110,28 @@ fn rows(series: Vec<Series>) -> Vec<Row> {
     series.into_iter().map(row).collect()
 }
 
-fn ours(data: &Data, text: &str, when: QueryRange, ranged: bool) -> Told {
+fn ours(data: &Data, text: &str, when: QueryRange, ranged: bool) -> ExpectedText {
     let node = match parse(text) {
         Ok(node) => node,
-        Err(e) => return Told::Error(e.to_string()),
+        Err(e) => return ExpectedText::Error(e.to_string()),
     };
     if ranged && matches!(node.kind(), ValueType::Matrix | ValueType::Text) {
-        return Told::Error("no values by step".into());
+        return ExpectedText::Error("no values by step".into());
     }
     match evaluate(&node, when, data, Limits::default()) {
-        Err(e) => Told::Error(e.to_string()),
-        Ok(QueryValue::Text(text)) => Told::Text(text),
+        Err(e) => ExpectedText::Error(e.to_string()),
+        Ok(QueryValue::Text(text)) => ExpectedText::Text(text),
         Ok(QueryValue::Scalar(values)) => {
             let values = values.into_iter().enumerate().map(|(i, v)| (when.at(i), v));
-            Told::Rows(vec![(BTreeMap::new(), values.collect())])
+            ExpectedText::Rows(vec![(BTreeMap::new(), values.collect())])
         }
-        Ok(QueryValue::Vector(series) | QueryValue::Matrix(series)) => Told::Rows(rows(series)),
+        Ok(QueryValue::Vector(series) | QueryValue::Matrix(series)) => {
+            ExpectedText::Rows(rows(series))
+        }
     }
 }
 
-fn theirs(server: &Prometheus, text: &str, when: QueryRange, ranged: bool) -> Told {
+fn theirs(server: &Prometheus, text: &str, when: QueryRange, ranged: bool) -> ExpectedText {
     let seconds = |ms: i64| format!("{}.{:03}", ms / 1_000, ms % 1_000);
     let (start, end) = (seconds(when.start), seconds(when.end));
     let answer = if ranged {
@@ -140,7 +142,7 @@ fn theirs(server: &Prometheus, text: &str, when: QueryRange, ranged: bool) -> To
         server.json("/api/v1/query", &[("query", text), ("time", &start)])
     };
     if answer["status"] != "success" {
-        return Told::Error(answer["error"].as_str().unwrap_or_default().to_owned());
+        return ExpectedText::Error(answer["error"].as_str().unwrap_or_default().to_owned());
     }
     let result = &answer["data"]["result"];
     let pair = |p: &Value| {
@@ -148,8 +150,8 @@ fn theirs(server: &Prometheus, text: &str, when: QueryRange, ranged: bool) -> To
         (at, p[1].as_str().and_then(|v| v.parse().ok()).expect("a value"))
     };
     match answer["data"]["resultType"].as_str() {
-        Some("string") => Told::Text(result[1].as_str().expect("a text").to_owned()),
-        Some("scalar") => Told::Rows(vec![(BTreeMap::new(), vec![pair(result)])]),
+        Some("string") => ExpectedText::Text(result[1].as_str().expect("a text").to_owned()),
+        Some("scalar") => ExpectedText::Rows(vec![(BTreeMap::new(), vec![pair(result)])]),
         _ => {
             let row = |r: &Value| {
                 let labels = r["metric"].as_object().expect("labels").iter();
@@ -160,7 +162,7 @@ fn theirs(server: &Prometheus, text: &str, when: QueryRange, ranged: bool) -> To
                 };
                 (labels.collect(), values)
             };
-            Told::Rows(result.as_array().expect("series").iter().map(row).collect())
+            ExpectedText::Rows(result.as_array().expect("series").iter().map(row).collect())
         }
     }
 }
@@ -178,11 +180,11 @@ fn same_values(a: &[(i64, f64)], b: &[(i64, f64)]) -> bool {
 }
 
 /// Describes how the results differ, or returns `None` if they match.
-fn difference(ours: &Told, theirs: &Told, ordered: bool) -> Option<String> {
+fn difference(ours: &ExpectedText, theirs: &ExpectedText, ordered: bool) -> Option<String> {
     let (ours, theirs) = match (ours, theirs) {
-        (Told::Error(_), Told::Error(_)) => return None,
-        (Told::Text(a), Told::Text(b)) if a == b => return None,
-        (Told::Rows(a), Told::Rows(b)) => (a, b),
+        (ExpectedText::Error(_), ExpectedText::Error(_)) => return None,
+        (ExpectedText::Text(a), ExpectedText::Text(b)) if a == b => return None,
+        (ExpectedText::Rows(a), ExpectedText::Rows(b)) => (a, b),
         _ => return Some(format!("ours {ours:?}\ntheirs {theirs:?}")),
     };
     let by_labels = |rows: &[Row]| rows.iter().cloned().collect::<BTreeMap<_, _>>();
@@ -273,8 +275,8 @@ fn query_results_match_prometheus() {
                 (ours(&data, text, when, ranged), theirs(&server, text, when, ranged));
             let ordered = sorts && !ranged && !text.contains(" by ") && !text.contains(" without ");
             compared += 1;
-            errors += usize::from(matches!(theirs, Told::Error(_)));
-            empty += usize::from(matches!(&theirs, Told::Rows(rows) if rows.is_empty()));
+            errors += usize::from(matches!(theirs, ExpectedText::Error(_)));
+            empty += usize::from(matches!(&theirs, ExpectedText::Rows(rows) if rows.is_empty()));
             if let Some(why) = difference(&ours, &theirs, ordered) {
                 wrong.push(format!("{text}\n  at {when:?} (range: {ranged})\n{why}"));
             }
@@ -287,7 +289,7 @@ fn query_results_match_prometheus() {
         queries.len(),
         wrong.len()
     );
-    let told = compared - errors - empty;
-    assert!(told > 5_000, "only {told} answers have values");
+    let nonempty = compared - errors - empty;
+    assert!(nonempty > 5_000, "only {nonempty} answers have values");
     assert!(wrong.is_empty(), "{} differ:\n\n{}", wrong.len(), wrong.join("\n\n"));
 }

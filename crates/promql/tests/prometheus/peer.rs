@@ -25,7 +25,7 @@ pub struct Prometheus {
 impl Prometheus {
     /// Creates blocks from OpenMetrics text and starts a server on them.
     pub fn start(text: &str) -> Prometheus {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let input = dir.path().join("samples.txt");
         std::fs::write(&input, text).expect("the samples");
         std::fs::write(dir.path().join("prometheus.yml"), "global: {}\n").expect("the settings");
@@ -56,14 +56,14 @@ impl Prometheus {
     }
 
     fn wait(&mut self) {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let ended = self.process.try_wait().expect("the process");
             let ready = self.ask("GET", "/-/ready", "").is_ok_and(|a| a.contains("Ready"));
             if ready && ended.is_none() {
                 return;
             }
-            if ended.is_some() || begun.elapsed() > scaled(START_MAX) {
+            if ended.is_some() || started.elapsed() > scaled(START_MAX) {
                 let log = std::fs::read_to_string(self.dir.path().join("log"));
                 panic!("prometheus is not ready: {ended:?}: {}", log.unwrap_or_default());
             }
@@ -113,8 +113,8 @@ pub fn newer() -> Option<PathBuf> {
 }
 
 fn program(name: &str) -> PathBuf {
-    if let Some(folder) = newer() {
-        return folder.join(name);
+    if let Some(directory) = newer() {
+        return directory.join(name);
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let program = root.join("target/peers/deb/prometheus/usr/bin").join(name);

@@ -325,7 +325,7 @@ fn config_check_works_without_a_server() {
     let (ok, out, _) = synod(&["config", "check", &good]);
     assert!(ok && out.contains("SUCCESS: 2 scrape jobs, 1 rule files"), "{out}");
     assert!(out.contains("rules.yml: 2 rules found"), "{out}");
-    assert!(out.contains("WARNING: rule_files: no file is named"), "{out}");
+    assert!(out.contains("WARNING: rule_files: no file matches"), "{out}");
     assert!(out.contains("no effect: scrape_configs[0] (a).consul_sd_configs"), "{out}");
     for (text, why) in [
         ("scrape_configs:\n- job_name: a\n  nonsense: 1\n", ": line 3 column 3: "),

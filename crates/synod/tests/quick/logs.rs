@@ -48,7 +48,7 @@ fn log_lines_are_json_with_documented_fields() {
     let mut cluster = Cluster::with_settings(3, &settings);
     let ready = until(&cluster, 0, |f| f["message"] == "ready to serve client requests");
     assert_eq!((&ready["node"], ready["member"].is_string()), (&"n0".into(), true), "{ready}");
-    let ignored = until(&cluster, 0, |f| f["message"] == "a setting has no effect here");
+    let ignored = until(&cluster, 0, |f| f["message"] == "ignoring an unsupported setting");
     assert_eq!((&ignored["file"], ignored["setting"].is_string()), (&path.into(), true));
 
     // Events carry their details as fields.

@@ -24,7 +24,7 @@ impl fmt::Display for BlockError {
         match self {
             BlockError::Io(e) => e.fmt(f),
             BlockError::Damaged(what) => f.write_str(what),
-            BlockError::Stopped => f.write_str("given up: the node ends"),
+            BlockError::Stopped => f.write_str("cancelled: the node is shutting down"),
             BlockError::TooManySamples => f.write_str(
                 "query processing would load too many samples into memory in query execution",
             ),
@@ -100,7 +100,7 @@ impl ReadAt for Vec<u8> {
 /// Reads `len` bytes at `offset`, checking the bounds before allocating.
 pub(crate) fn read(source: &impl ReadAt, offset: u64, len: u64) -> Result<Vec<u8>, BlockError> {
     if offset.checked_add(len).is_none_or(|end| end > source.len()) {
-        return damaged(format!("{len} bytes at {offset} are beyond the file's end"));
+        return damaged(format!("{len} bytes at {offset} are past the end of the file"));
     }
     let mut bytes = vec![0; len as usize];
     source.read_at(offset, &mut bytes)?;
@@ -128,7 +128,7 @@ impl ReadAhead {
         len: usize,
     ) -> Result<&[u8], BlockError> {
         if offset > source.len() {
-            return damaged(format!("{offset} is beyond the file's end"));
+            return damaged(format!("{offset} is past the end of the file"));
         }
         let end = offset.saturating_add(len as u64).min(source.len());
         let held = self.begin + self.bytes.len() as u64;
@@ -153,7 +153,7 @@ pub(crate) struct Cursor<'a>(pub &'a [u8]);
 impl<'a> Cursor<'a> {
     pub fn take(&mut self, len: usize) -> Result<&'a [u8], BlockError> {
         let Some((taken, rest)) = self.0.split_at_checked(len) else {
-            return damaged(format!("{len} bytes are expected and {} are left", self.0.len()));
+            return damaged(format!("expected {len} bytes, but only {} remain", self.0.len()));
         };
         self.0 = rest;
         Ok(taken)
@@ -180,7 +180,7 @@ impl<'a> Cursor<'a> {
                 return Ok(value);
             }
         }
-        damaged("a number takes more than ten bytes")
+        damaged("a varint is longer than ten bytes")
     }
 
     pub fn varint(&mut self) -> Result<i64, BlockError> {
@@ -190,13 +190,13 @@ impl<'a> Cursor<'a> {
 
     pub fn number(&mut self) -> Result<u32, BlockError> {
         let number = self.uvarint()?;
-        u32::try_from(number).or_else(|_| damaged(format!("{number} is no reference")))
+        u32::try_from(number).or_else(|_| damaged(format!("invalid reference {number}")))
     }
 
     pub fn text(&mut self) -> Result<&'a str, BlockError> {
         let len = self.uvarint()?;
         let bytes = self.take(usize::try_from(len).unwrap_or(usize::MAX))?;
-        std::str::from_utf8(bytes).or_else(|_| damaged("a text is not UTF-8"))
+        std::str::from_utf8(bytes).or_else(|_| damaged("a string is not UTF-8"))
     }
 }
 

@@ -44,7 +44,7 @@ pub(crate) fn open(dir: &Path) -> Result<Vec<FileReader>, BlockError> {
     let mut files = Vec::new();
     for (number, found) in (1..).zip(names) {
         if number != found {
-            return damaged(format!("the file of chunks {number} is missing"));
+            return damaged(format!("chunk file {number} is missing"));
         }
         let file = FileReader::open(&dir.join(file_name(number)))?;
         check(&file)?;
@@ -59,7 +59,7 @@ pub fn check(file: &impl ReadAt) -> Result<(), BlockError> {
     let mut cursor = Cursor(&bytes);
     let (magic, version) = (cursor.u32()?, cursor.u8()?);
     if magic != MAGIC || version != VERSION {
-        return damaged(format!("{magic:x}, version {version}, is no file of chunks"));
+        return damaged(format!("invalid chunk file: magic {magic:x}, version {version}"));
     }
     Ok(())
 }
@@ -81,7 +81,7 @@ impl<'a, R: ReadAt> ChunkReader<'a, R> {
     pub fn get(&mut self, at: u64) -> Result<(u8, &[u8]), BlockError> {
         let (number, offset) = (at >> 32, at & u64::from(u32::MAX));
         let Some(file) = self.files.get(number as usize) else {
-            return damaged(format!("there is no file of chunks {}", number + 1));
+            return damaged(format!("chunk file {} does not exist", number + 1));
         };
         if self.file != number {
             (self.file, self.window) = (number, ReadAhead::default());
@@ -91,14 +91,14 @@ impl<'a, R: ReadAt> ChunkReader<'a, R> {
         let len = begin.uvarint()?;
         let prefix = before - begin.0.len();
         if len > CHUNK_BYTES_MAX {
-            return damaged(format!("a chunk at {offset} would be {len} bytes long"));
+            return damaged(format!("the chunk at {offset} has an invalid length of {len} bytes"));
         }
         let whole = self.window.get(file, offset, prefix + len as usize + 5)?;
         let mut cursor = Cursor(&whole[prefix..]);
         let summed = cursor.take(len as usize + 1)?;
         if crc32c(summed) != cursor.u32()? {
             return damaged(format!(
-                "the checksum of the chunk at {offset} of file {} does not hold",
+                "checksum mismatch in the chunk at {offset} of file {}",
                 number + 1
             ));
         }

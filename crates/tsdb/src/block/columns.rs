@@ -71,13 +71,12 @@ struct ColumnPlan {
 
 impl ColumnPlan {
     fn new(steps: &[i64], delta_of_delta: bool) -> ColumnPlan {
-        let step = match delta_of_delta {
-            true => steps.first().copied(),
-            false => {
-                let mut sorted = steps.to_vec();
-                let middle = sorted.len() / 2;
-                (!sorted.is_empty()).then(|| *sorted.select_nth_unstable(middle).1)
-            }
+        let step = if delta_of_delta {
+            steps.first().copied()
+        } else {
+            let mut sorted = steps.to_vec();
+            let middle = sorted.len() / 2;
+            (!sorted.is_empty()).then(|| *sorted.select_nth_unstable(middle).1)
         };
         let (step, mut last) = (step.unwrap_or(0), step.unwrap_or(0));
         let residual = |next: &i64| {

@@ -69,7 +69,7 @@ fn read_section(source: &impl ReadAt, offset: u64, what: &str) -> Result<Vec<u8>
     let sum = Cursor(&bytes[len as usize..]).u32()?;
     bytes.truncate(len as usize);
     if crc32c(&bytes) != sum {
-        return damaged(format!("the checksum of the {what} at {offset} does not hold"));
+        return damaged(format!("checksum mismatch in the {what} at {offset}"));
     }
     Ok(bytes)
 }
@@ -81,12 +81,12 @@ impl<R: ReadAt> IndexReader<R> {
         let mut head = Cursor(&head);
         let (magic, version) = (head.u32()?, head.u8()?);
         if magic != MAGIC || version != VERSION {
-            return damaged(format!("{magic:x}, version {version}, is no index that is known"));
+            return damaged(format!("invalid index: magic {magic:x}, version {version}"));
         }
         let begin = source.len().saturating_sub(TOC_LEN);
         let toc = read(&source, begin, TOC_LEN)?;
         if crc32c(&toc[..48]) != Cursor(&toc[48..]).u32()? {
-            return damaged("the checksum of the table of contents does not hold");
+            return damaged("checksum mismatch in the table of contents");
         }
         let mut toc = Cursor(&toc);
         let symbols = toc.u64()?;
@@ -121,7 +121,7 @@ impl<R: ReadAt> IndexReader<R> {
     }
 
     fn read_table(&mut self, offset: u64) -> Result<(), BlockError> {
-        let bytes = read_section(&self.source, offset, "table of postings")?;
+        let bytes = read_section(&self.source, offset, "postings table")?;
         let mut cursor = Cursor(&bytes);
         let count = cursor.u32()?;
         let begin = cursor.0.len();
@@ -130,7 +130,7 @@ impl<R: ReadAt> IndexReader<R> {
             let at = (begin - cursor.0.len()) as u32;
             let (name, value, _) = table_entry(&mut cursor)?;
             if before.is_some_and(|before| before >= (name, value)) {
-                return damaged("the table of postings is not in order");
+                return damaged("the postings table is not sorted");
             }
             before = Some((name, value));
             if !self.names.contains_key(name) {
@@ -157,7 +157,7 @@ impl<R: ReadAt> IndexReader<R> {
         let group = (number / SAMPLE_INTERVAL) as usize;
         let range = self.symbol_offsets.get(group..group + 2);
         let Some(&[begin, end]) = range.filter(|_| number < self.symbol_count) else {
-            return damaged(format!("there is no symbol {number}"));
+            return damaged(format!("symbol {number} does not exist"));
         };
         let bytes = read(&self.source, self.symbols + u64::from(begin), u64::from(end - begin))?;
         Ok((group as u32 * SAMPLE_INTERVAL, bytes))
@@ -222,7 +222,7 @@ impl<R: ReadAt> IndexReader<R> {
         let mut cursor = Cursor(&bytes);
         let count = cursor.u32()? as usize;
         if cursor.0.len() != count * 4 {
-            return damaged(format!("the postings at {offset} are not {count}"));
+            return damaged(format!("the postings at {offset} do not have {count} entries"));
         }
         let list: Postings = (0..count).map(|_| cursor.u32()).collect::<Result<_, _>>()?;
         if !list.is_sorted_by(|a, b| a < b) {
@@ -334,7 +334,7 @@ impl<R: ReadAt> IndexReader<R> {
 fn table_entry<'a>(cursor: &mut Cursor<'a>) -> Result<(&'a str, &'a str, u64), BlockError> {
     match cursor.u8()? {
         2 => Ok((cursor.text()?, cursor.text()?, cursor.uvarint()?)),
-        other => damaged(format!("postings of {other} names")),
+        other => damaged(format!("unsupported postings key with {other} names")),
     }
 }
 
@@ -418,13 +418,13 @@ impl<'a, R: ReadAt> SeriesReader<'a, R> {
         let len = begin.uvarint()?;
         let prefix = before - begin.0.len();
         if len > SERIES_BYTES_MAX || offset + len + 4 > source.len() {
-            return damaged(format!("series {number} would be {len} bytes long"));
+            return damaged(format!("series {number} has an invalid length of {len} bytes"));
         }
         let whole = self.window.get(source, offset, prefix + len as usize + 4)?;
         let mut cursor = Cursor(&whole[prefix..]);
         let bytes = cursor.take(len as usize)?;
         if crc32c(bytes) != cursor.u32()? {
-            return damaged(format!("the checksum of series {number} does not hold"));
+            return damaged(format!("checksum mismatch in series {number}"));
         }
         series_entry(bytes)
     }

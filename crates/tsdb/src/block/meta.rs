@@ -127,10 +127,10 @@ impl BlockMeta {
             Err(e) => return damaged(format!("meta.json: {e}")),
         };
         if meta.version != 1 {
-            return damaged(format!("meta.json: version {} is not known", meta.version));
+            return damaged(format!("meta.json: unsupported version {}", meta.version));
         }
         if meta.ulid.parse::<BlockId>().is_err() || meta.min_time > meta.max_time {
-            return damaged("meta.json: the name or the times make no sense");
+            return damaged("meta.json: invalid ULID or time range");
         }
         Ok(meta)
     }

@@ -108,7 +108,7 @@ impl Block {
     pub(crate) fn open_as(dir: &Path, packed: bool) -> Result<Block, BlockError> {
         let meta = BlockMeta::read(&std::fs::read(dir.join("meta.json"))?)?;
         if BlockId::from_dir(dir) != meta.ulid.parse().ok() {
-            return damaged(format!("meta.json is that of {}", meta.ulid));
+            return damaged(format!("meta.json belongs to block {}", meta.ulid));
         }
         let index = IndexReader::open(FileReader::open(&dir.join("index"))?)?;
         let (mut bytes, chunks) = (dir_size(dir)?, dir.join("chunks"));
@@ -359,7 +359,7 @@ fn read_chunk(data: &[u8], from: i64, to: i64, out: &mut Vec<Sample>) -> Result<
             out.push(sample);
         }
     });
-    read.or_else(|_| damaged("a chunk ends before its samples do"))
+    read.or_else(|_| damaged("a chunk is truncated"))
 }
 
 /// Decodes a chunk of any encoding. Returns whether the encoding is known.
@@ -374,7 +374,7 @@ fn read_any(
         XOR => read_chunk(data, from, to, numbers).map(|()| true),
         _ if is_histogram(encoding) => {
             let read = head_histograms::read(&[(encoding, data)], (from, to), histograms, numbers);
-            read.or_else(|_| damaged("a chunk of histograms cannot be read"))
+            read.or_else(|_| damaged("cannot decode a histogram chunk"))
         }
         _ => Ok(false),
     }

@@ -48,7 +48,7 @@ pub(crate) enum StoredChunk<'a> {
 fn next_chunk<'a>(cursor: &mut Cursor<'a>) -> Result<(StoredChunk<'a>, u64), BlockError> {
     let (encoding, len) = (cursor.u8()?, cursor.uvarint()?);
     if len > CHUNK_BYTES_MAX {
-        return damaged(format!("a packed chunk would be {len} bytes long"));
+        return damaged(format!("a packed chunk has an invalid length of {len} bytes"));
     }
     let stored = match encoding {
         COLUMNS => {
@@ -92,7 +92,7 @@ pub fn decode_group(
 }
 
 pub(crate) fn unreadable<T>(_: CorruptChunk) -> Result<T, BlockError> {
-    damaged("the columns of a packed chunk make no sense")
+    damaged("a packed chunk has invalid columns")
 }
 
 /// A group of chunks.
@@ -120,19 +120,17 @@ impl<R: ReadAt> PackedFile<R> {
         let head = read(&source, 0, HEADER_LEN as u64)?;
         let (magic, version) = (Cursor(&head).u32()?, head[4]);
         if magic != MAGIC || version != VERSION {
-            return damaged(format!(
-                "{magic:x}, version {version}, is no packed file that is known"
-            ));
+            return damaged(format!("invalid packed file: magic {magic:x}, version {version}"));
         }
         let behind = source.len().saturating_sub(FOOTER_LEN);
         let len = Cursor(&read(&source, behind, FOOTER_LEN)?).u64()?;
         let Some(end) = behind.checked_sub(len).filter(|end| *end >= HEADER_LEN as u64) else {
-            return damaged(format!("the table of packed chunks would be {len} bytes long"));
+            return damaged(format!("the packed chunk table has an invalid length of {len} bytes"));
         };
         let bytes = read(&source, end, len + FOOTER_LEN)?;
         let (summed, sum) = bytes.split_at(bytes.len() - 4);
         if crc32c(summed) != Cursor(sum).u32()? {
-            return damaged("the checksum of the table of packed chunks does not hold");
+            return damaged("checksum mismatch in the packed chunk table");
         }
         let (mut cursor, mut groups) = (Cursor(&bytes[..len as usize]), Vec::new());
         let mut next = Group { first: 0, offset: HEADER_LEN as u64 };
@@ -142,7 +140,7 @@ impl<R: ReadAt> PackedFile<R> {
             next.offset = next.offset.saturating_add(cursor.uvarint()?);
         }
         if next.offset != end || !groups.is_sorted_by(|a, b| a.first < b.first) {
-            return damaged("the table of packed chunks makes no sense");
+            return damaged("the packed chunk table is invalid");
         }
         Ok(PackedFile { source, groups, end })
     }
@@ -152,13 +150,15 @@ impl<R: ReadAt> PackedFile<R> {
         let offset = self.groups[number].offset;
         let len = self.groups.get(number + 1).map_or(self.end, |next| next.offset) - offset;
         if !(4..=GROUP_BYTES_MAX).contains(&len) {
-            return damaged(format!("the packed chunks at {offset} would be {len} bytes long"));
+            return damaged(format!(
+                "the packed chunks at {offset} have an invalid length of {len} bytes"
+            ));
         }
         let mut bytes = read(&self.source, offset, len)?;
         let sum = Cursor(&bytes[bytes.len() - 4..]).u32()?;
         bytes.truncate(bytes.len() - 4);
         if crc32c(&bytes) != sum {
-            return damaged(format!("the checksum of the packed chunks at {offset} does not hold"));
+            return damaged(format!("checksum mismatch in the packed chunks at {offset}"));
         }
         Ok(bytes)
     }
@@ -223,7 +223,7 @@ impl<R: ReadAt> ChunkLocator<'_, R> {
     fn get(&mut self, at: u64) -> Result<StoredChunk<'_>, BlockError> {
         let behind = self.packed.groups.partition_point(|group| group.first <= at);
         let Some(number) = behind.checked_sub(1) else {
-            return damaged(format!("there is no packed chunk {at}"));
+            return damaged(format!("packed chunk {at} does not exist"));
         };
         if self.number != number || self.at > at {
             if self.number != number {
@@ -241,7 +241,7 @@ impl<R: ReadAt> ChunkLocator<'_, R> {
                 return Ok(stored);
             }
             if found > at {
-                return damaged(format!("there is no packed chunk {at}"));
+                return damaged(format!("packed chunk {at} does not exist"));
             }
         }
     }
@@ -317,7 +317,7 @@ pub(crate) fn write(
             }
         }
         if at != end || end == HEADER_LEN as u64 {
-            return damaged(format!("the file of chunks {} does not end with one", number + 1));
+            return damaged(format!("chunk file {} has trailing data", number + 1));
         }
     }
     let len = (table.len() as u64).to_be_bytes();

@@ -19,13 +19,13 @@ impl Tombstones {
             return damaged("the tombstones' checksum is missing");
         };
         if magic != MAGIC || version != VERSION {
-            return damaged(format!("{magic:x}, version {version}, are no tombstones"));
+            return damaged(format!("invalid tombstones: magic {magic:x}, version {version}"));
         }
-        let stones = head.take(len)?;
-        if crc32c(stones) != head.u32()? {
-            return damaged("the checksum of the tombstones does not hold");
+        let entries = head.take(len)?;
+        if crc32c(entries) != head.u32()? {
+            return damaged("checksum mismatch in the tombstones");
         }
-        let (mut cursor, mut all) = (Cursor(stones), HashMap::<u64, Vec<_>>::new());
+        let (mut cursor, mut all) = (Cursor(entries), HashMap::<u64, Vec<_>>::new());
         while !cursor.0.is_empty() {
             let (series, from, to) = (cursor.uvarint()?, cursor.varint()?, cursor.varint()?);
             all.entry(series).or_default().push((from, to));

@@ -101,7 +101,8 @@ impl OffsetWriter {
 
     /// Writes a section with a length prefix and a trailing checksum.
     fn section(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let len = u32::try_from(bytes.len()).map_err(|_| io::Error::other("a table over 4 GiB"))?;
+        let len = u32::try_from(bytes.len())
+            .map_err(|_| io::Error::other("an index table exceeds 4 GiB"))?;
         self.put(&len.to_be_bytes())?;
         self.put(bytes)?;
         self.put(&crc32c(bytes).to_be_bytes())
@@ -239,7 +240,7 @@ impl<'a> BlockWriter<'a> {
         }
         self.index.pad(16)?;
         let number = u32::try_from(self.index.at / 16)
-            .map_err(|_| io::Error::other("an index over 64 GiB"))?;
+            .map_err(|_| io::Error::other("the index exceeds 64 GiB"))?;
         let mut len = Vec::new();
         put_uvarint(&mut len, entry.len() as u64);
         self.index.put(&len)?;

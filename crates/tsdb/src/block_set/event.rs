@@ -67,9 +67,9 @@ impl BlockEvent {
 impl fmt::Display for BlockEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            BlockEvent::Opened(count) => write!(f, "{count} blocks are open"),
+            BlockEvent::Opened(count) => write!(f, "opened {count} blocks"),
             BlockEvent::Unfinished(path) => {
-                write!(f, "{} was not finished and is deleted", path.display())
+                write!(f, "deleted the incomplete block {}", path.display())
             }
             BlockEvent::Quarantined { block, to: Ok(to), reason } => {
                 let (block, to) = (block.display(), to.display());
@@ -82,12 +82,12 @@ impl fmt::Display for BlockEvent {
             BlockEvent::Unreadable(path, reason) => {
                 write!(f, "the block {} cannot be read: {reason}", path.display())
             }
-            BlockEvent::Cut(path) => write!(f, "cut the block {} off the head", path.display()),
+            BlockEvent::Cut(path) => write!(f, "wrote the block {} from the head", path.display()),
             BlockEvent::Compacted(count, Some(path)) => {
-                write!(f, "{count} blocks became {}", path.display())
+                write!(f, "compacted {count} blocks into {}", path.display())
             }
             BlockEvent::Compacted(count, None) => {
-                write!(f, "nothing was left of {count} blocks")
+                write!(f, "compacted {count} blocks; no samples remained")
             }
             BlockEvent::Packed(path, before, after) => {
                 write!(f, "packed {before} bytes into {after}: {}", path.display())
@@ -95,27 +95,27 @@ impl fmt::Display for BlockEvent {
             BlockEvent::Unpackable(path, reason) => {
                 write!(
                     f,
-                    "the block {} stays as it is, it cannot be packed: {reason}",
+                    "the block {} cannot be packed and is left unpacked: {reason}",
                     path.display()
                 )
             }
             BlockEvent::PackFailed(path, reason) => {
-                write!(f, "the block {} cannot be packed, look at it: {reason}", path.display())
+                write!(f, "the block {} cannot be packed: {reason}", path.display())
             }
             BlockEvent::RevertedToPlain(path, reason) => write!(
                 f,
-                "the packed form of {} is damaged ({reason}); the one before was still there, and counts",
+                "the packed form of {} is damaged ({reason}); using the unpacked copy",
                 path.display()
             ),
             BlockEvent::DuplicateDeleted(path) => {
-                write!(f, "deleted the block {}: it is there packed too", path.display())
+                write!(f, "deleted the block {}: a packed copy exists", path.display())
             }
             BlockEvent::Expired(path) => {
                 write!(f, "dropped the block {}: it is older than the retention", path.display())
             }
             BlockEvent::Evicted(path, limit) => write!(
                 f,
-                "dropped the block {}, which the retention would keep: more than {limit} bytes",
+                "dropped the block {} before its retention time: the series use more than {limit} bytes",
                 path.display()
             ),
             BlockEvent::DeleteFailed(path, reason) => {
@@ -123,7 +123,7 @@ impl fmt::Display for BlockEvent {
             }
             BlockEvent::UnknownChunks(path) => write!(
                 f,
-                "the block {} has chunks of a kind that is not known, which are left out of answers",
+                "the block {} has chunks with an unknown encoding, which queries omit",
                 path.display()
             ),
         }

@@ -154,7 +154,11 @@ pub fn unpack(block: &Path, to: &Path) -> Result<PathBuf, BlockError> {
     let name = &block.meta().ulid;
     let (output, temp_dir) = (to.join(name), to.join(format!("{name}{CREATING_SUFFIX}")));
     if output.exists() {
-        return Err(io::Error::new(io::ErrorKind::AlreadyExists, "it is there already").into());
+        return Err(io::Error::new(
+            io::ErrorKind::AlreadyExists,
+            "the packed block already exists",
+        )
+        .into());
     }
     // Remove the leftovers of an interrupted unpack.
     let _ = fs::remove_dir_all(&temp_dir);
@@ -181,7 +185,7 @@ fn write_plain(block: &Block, temp_dir: &Path) -> Result<(), BlockError> {
         }
         match &mut out {
             Some(out) if number << 32 | out.at == at => Ok(out.chunk(encoding, data)?),
-            _ => damaged(format!("packed chunk {at} is not where it should be")),
+            _ => damaged(format!("packed chunk {at} is at an unexpected position")),
         }
     })?;
     if let Some(last) = out {

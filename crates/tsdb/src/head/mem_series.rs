@@ -62,7 +62,7 @@ impl MemSeries {
         let mut late = Vec::new();
         if let Some(held) = &self.out_of_order {
             let read = held.samples(from, to, &mut late);
-            read.map_err(|_| BlockError::Damaged("a chunk of late samples is damaged".into()))?;
+            read.map_err(|_| BlockError::Damaged("an out-of-order chunk is damaged".into()))?;
         }
         let native = self.native.as_ref().map_or(Vec::new(), |n| n.chunks(from, to, false));
         Ok(SeriesSnapshot { chunks, late, native })

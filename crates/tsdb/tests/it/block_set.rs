@@ -90,7 +90,7 @@ proptest! {
         seed in any::<u64>(),
         window in prop_oneof![Just(0i64), Just(RANGE / 2), Just(4 * RANGE)],
     ) {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let limits = Limits { out_of_order: window, ..limits() };
         let store = Store::real(dir.path(), limits);
         let model = run(&store, seed, 40, 400);
@@ -123,7 +123,7 @@ proptest! {
 
 #[test]
 fn first_late_sample_wins_for_duplicate_timestamp() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let store = Store::real(dir.path(), Limits { out_of_order: 20 * RANGE, ..limits() });
     let at = |time: i64, value: f64| store.append(&labels(0), time, value).expect("in the window");
     for round in 0..4 {
@@ -156,7 +156,7 @@ fn filled(dir: &Path) -> (Store, Model) {
 
 #[test]
 fn compaction_merges_blocks_and_deletes_the_sources() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let store = Store::real(dir.path(), limits());
     let mut model = Model::new();
     for round in 0..500 {
@@ -182,13 +182,13 @@ fn compaction_merges_blocks_and_deletes_the_sources() {
     let samples = first.meta().stats.samples;
     assert_eq!((samples, first.meta().stats.series), (20 * 180, 20));
     same(&store.all(), &model);
-    let folders = std::fs::read_dir(dir.path()).expect("the folder").count();
-    assert_eq!(folders, 6 + 1, "what was compacted is gone");
+    let dirs = std::fs::read_dir(dir.path()).expect("the folder").count();
+    assert_eq!(dirs, 6 + 1, "what was compacted is gone");
 }
 
 #[test]
 fn full_chunks_spill_to_files_and_stay_readable() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let store = Store::real(dir.path(), Limits::default());
     let mut model = Model::new();
     for round in 0..1_000 {
@@ -221,24 +221,24 @@ fn full_chunks_spill_to_files_and_stay_readable() {
 
 #[test]
 fn retention_drops_blocks_by_age_and_size() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (store, _) = filled(dir.path());
     let count = store.blocks.all().len();
     let end = store.blocks.end().expect("blocks");
     store.blocks.apply_retention(&Limits { retention: 5 * RANGE, ..limits() }, end, 0);
     assert!(store.blocks.all().len() < count);
     assert!(store.blocks.all().iter().all(|b| b.meta().max_time > end - 5 * RANGE));
-    let told = store.events();
-    assert!(told.iter().any(|e| e.ends_with(": it is older than the retention")), "{told:?}");
+    let message = store.events();
+    assert!(message.iter().any(|e| e.ends_with(": it is older than the retention")), "{message:?}");
     assert_eq!(store.blocks.evicted(), 0);
     let count = store.blocks.all().len();
     let bytes = store.blocks.bytes();
     store.blocks.apply_retention(&Limits { retention_bytes: bytes / 2, ..limits() }, end, 0);
     assert!(store.blocks.bytes() <= bytes / 2 && !store.blocks.all().is_empty());
     assert_eq!(store.blocks.end(), Some(end), "the newest stay");
-    let (told, gone) = (store.events(), count - store.blocks.all().len());
-    let why = format!("which the retention would keep: more than {} bytes", bytes / 2);
-    assert!(told.len() == gone && told.iter().all(|e| e.ends_with(&why)), "{told:?}");
+    let (message, gone) = (store.events(), count - store.blocks.all().len());
+    let why = format!("before its retention time: the series use more than {} bytes", bytes / 2);
+    assert!(message.len() == gone && message.iter().all(|e| e.ends_with(&why)), "{message:?}");
     assert_eq!(store.blocks.evicted(), gone as u64);
     store.blocks.apply_retention(&Limits { retention_bytes: 1 << 40, ..limits() }, end, 1 << 40);
     assert!(store.blocks.all().is_empty(), "the log counts too");
@@ -246,7 +246,7 @@ fn retention_drops_blocks_by_age_and_size() {
 
 #[test]
 fn full_disk_loses_no_data_and_is_retried() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let room = Arc::new(AtomicI64::new(1 << 40));
     let store = Store::open(dir.path(), limits(), Arc::new(SmallDisk(room.clone())));
     let mut model = run(&store, 5, 50, 100);
@@ -277,7 +277,7 @@ fn full_disk_loses_no_data_and_is_retried() {
 
 #[test]
 fn crash_leftovers_are_cleaned_up() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (store, model) = filled(dir.path());
     let all = store.blocks.all();
     let (first, second) = (all[0].dir().to_owned(), all[1].dir().to_owned());
@@ -289,7 +289,7 @@ fn crash_leftovers_are_cleaned_up() {
         let name = first.file_name().expect("a name").to_string_lossy();
         dir.path().join(format!("{name}{suffix}"))
     };
-    std::fs::create_dir_all(other(".tmp-for-creation").join("chunks")).expect("a folder");
+    std::fs::create_dir_all(other(".tmp-for-creation").join("chunks")).expect("a directory");
     std::fs::write(other(".tmp-for-creation").join("index"), b"half").expect("a file");
     copy(&second, &other(".tmp-for-deletion"));
     let before: Vec<(PathBuf, PathBuf)> = all
@@ -312,7 +312,7 @@ fn crash_leftovers_are_cleaned_up() {
 
 #[test]
 fn undeletable_leftover_does_not_hide_blocks() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (store, model) = filled(dir.path());
     let (count, floor) = (store.blocks.all().len(), store.head.read().expect("no panic").floor());
     assert!(store.pack().expect("space") > 2);
@@ -324,10 +324,10 @@ fn undeletable_leftover_does_not_hide_blocks() {
     let store = Store::real(dir.path(), limits());
     assert_eq!(store.blocks.all().len(), count);
     same(&store.all(), &part(&model, &[], i64::MIN, floor - 1));
-    let told = store.events();
+    let message = store.events();
     for path in leftovers {
         let wanted = format!("{} cannot be deleted", path.display());
-        assert!(told.iter().any(|e| e.starts_with(&wanted)), "{told:?}");
+        assert!(message.iter().any(|e| e.starts_with(&wanted)), "{message:?}");
     }
 }
 
@@ -342,7 +342,7 @@ fn corrupt_packed_block_is_quarantined() {
 }
 
 fn damaged_blocks(packed: bool) {
-    let kept = tempfile::tempdir().expect("a folder");
+    let kept = tempfile::tempdir().expect("a directory");
     let (store, model) = filled(kept.path());
     if packed {
         assert!(store.pack().expect("space") > 10);
@@ -353,7 +353,7 @@ fn damaged_blocks(packed: bool) {
     let mut rng = Rng::new(11);
     let (mut at_start, mut when_asked, mut unharmed) = (0, 0, 0);
     for _ in 0..40 {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         copy(kept.path(), dir.path());
         let all = files(dir.path());
         let file = &all[rng.below(all.len() as u64) as usize];
@@ -392,7 +392,7 @@ fn damaged_blocks(packed: bool) {
 
 #[test]
 fn truncated_block_fails_only_one_query() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (store, _) = filled(dir.path());
     let chunks = store.blocks.all()[0].dir().join("chunks/000001");
     let file = std::fs::File::options().write(true).open(chunks).expect("its chunks");
@@ -403,7 +403,7 @@ fn truncated_block_fails_only_one_query() {
 
 #[test]
 fn blocks_serve_label_names_and_values() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (store, model) = filled(dir.path());
     let all = store.blocks.all();
     let block = Block::open(all[3].dir()).expect("whole");
@@ -428,7 +428,7 @@ fn blocks_serve_label_names_and_values() {
 
 #[test]
 fn block_selection_agrees_with_all_matcher_types() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (store, model) = filled(dir.path());
     let values = ["", "j1", "host-3", "host-1.*", "host-3|host-44|x", ".+", ".*", "[hj].*[02]"];
     let one = |name: &'static str| {
@@ -470,14 +470,14 @@ fn change_kind(block: &Path) {
 
 #[test]
 fn unknown_chunk_encoding_is_skipped_reported_and_preserved() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (store, model) = filled(dir.path());
     let floor = store.head.read().expect("no panic").floor();
     let mut wanted = part(&model, &[], i64::MIN, floor - 1);
-    let folder = store.blocks.all()[4].dir().to_owned();
+    let directory = store.blocks.all()[4].dir().to_owned();
     let span = store.blocks.all()[4].meta().clone();
     drop(store);
-    change_kind(&folder);
+    change_kind(&directory);
     // The first series then has no samples in that block's range.
     let first = wanted.values_mut().next().expect("a series");
     first.retain(|at, _| !(span.min_time..span.max_time).contains(at));
@@ -485,34 +485,34 @@ fn unknown_chunk_encoding_is_skipped_reported_and_preserved() {
     for _ in 0..2 {
         same(&store.all(), &wanted);
     }
-    let told = |store: &Store| {
+    let message = |store: &Store| {
         let events = store.events();
-        events.iter().filter(|e| e.contains("a kind that is not known")).count()
+        events.iter().filter(|e| e.contains("an unknown encoding")).count()
     };
-    assert_eq!(told(&store), 1);
+    assert_eq!(message(&store), 1);
     assert_eq!(store.pack().expect("space"), store.blocks.all().len());
     same(&store.all(), &wanted);
-    assert_eq!(told(&store), 1, "under its new name");
+    assert_eq!(message(&store), 1, "under its new name");
     assert!(store.compact().expect("space") > 0);
     same(&store.all(), &wanted);
     let compacted = store.blocks.all();
     let whole: u64 = compacted.iter().map(|b| b.meta().stats.samples).sum();
     let known: usize = wanted.values().map(|samples| samples.len()).sum();
     assert!(whole > known as u64, "the chunk is still there");
-    assert_eq!(told(&store), 1, "of the new block");
+    assert_eq!(message(&store), 1, "of the new block");
 }
 
 #[test]
 fn queries_miss_nothing_during_cuts_and_compaction() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     // Use short blocks, so that many operations overlap.
     let limits = Limits { block_range: 20_000, ..Limits::default() };
     let store = Store::real(dir.path(), limits);
     let (appended, done) = (AtomicI64::new(0), AtomicBool::new(false));
     let asked = std::thread::scope(|scope| {
         scope.spawn(|| {
-            let begun = Instant::now();
-            while begun.elapsed() < Duration::from_secs(4) {
+            let started = Instant::now();
+            while started.elapsed() < Duration::from_secs(4) {
                 let round = appended.load(Ordering::Acquire);
                 for n in 0..10 {
                     store.append(&labels(n), round * 1_000, round as f64).expect("in order");

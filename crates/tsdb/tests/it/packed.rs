@@ -50,9 +50,9 @@ fn in_blocks(store: &Store) -> Model {
 
 /// Asserts that two directories contain identical files.
 fn same_files(a: &Path, b: &Path) {
-    let of = |folder: &Path| -> Vec<_> {
-        let named = |f: &std::path::PathBuf| f.strip_prefix(folder).expect("below").to_owned();
-        files(folder).iter().map(|f| (named(f), std::fs::read(f).expect("a file"))).collect()
+    let of = |directory: &Path| -> Vec<_> {
+        let named = |f: &std::path::PathBuf| f.strip_prefix(directory).expect("below").to_owned();
+        files(directory).iter().map(|f| (named(f), std::fs::read(f).expect("a file"))).collect()
     };
     let (a, b) = (of(a), of(b));
     assert!(a.len() >= 4 && a == b, "{:?}", a.iter().map(|(name, _)| name).collect::<Vec<_>>());
@@ -60,7 +60,8 @@ fn same_files(a: &Path, b: &Path) {
 
 #[test]
 fn unpacking_restores_the_original_bytes() {
-    let (dir, other) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("one"));
+    let (dir, other) =
+        (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("one"));
     let store = filled(dir.path());
     // Add a second chunk file, as large blocks have. No series refers to it.
     let first = store.blocks.all()[0].dir().join("chunks");
@@ -86,19 +87,19 @@ fn unpacking_restores_the_original_bytes() {
     }
     drop(store);
     let store = Store::real(dir.path(), limits());
-    assert_eq!((store.blocks.all().len(), store.events()), (9, vec!["9 blocks are open".into()]));
+    assert_eq!((store.blocks.all().len(), store.events()), (9, vec!["opened 9 blocks".into()]));
     assert!(in_blocks(&store) == model);
 }
 
 #[test]
 fn blocks_unpacked_in_place_allow_downgrade() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let store = filled(dir.path());
     store.pack().expect("space");
     let (all, model) = (store.blocks.all(), in_blocks(&store));
     drop(store);
     all.iter().for_each(|b| drop(unpack(b.dir(), dir.path()).expect("space")));
-    let other = tempfile::tempdir().expect("a folder");
+    let other = tempfile::tempdir().expect("a directory");
     copy(dir.path(), other.path());
     all.iter().for_each(|b| std::fs::remove_dir_all(b.dir()).expect("gone"));
     let store = Store::real(dir.path(), limits());
@@ -115,7 +116,7 @@ fn blocks_unpacked_in_place_allow_downgrade() {
 
 #[test]
 fn compacted_packed_blocks_stay_packed() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let store = filled(dir.path());
     let all = store.blocks.all();
     store.pack().expect("space");
@@ -147,7 +148,7 @@ fn compacted_packed_blocks_stay_packed() {
 
 #[test]
 fn blocks_are_packed_when_they_are_old_enough() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let store = filled(dir.path());
     let end = store.blocks.end().expect("blocks");
     let never = Limits { pack_after: 0, ..limits() };
@@ -161,7 +162,8 @@ fn blocks_are_packed_when_they_are_old_enough() {
 
 #[test]
 fn crash_during_packing_leaves_one_valid_form() {
-    let (dir, other) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("one"));
+    let (dir, other) =
+        (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("one"));
     let store = filled(dir.path());
     copy(dir.path(), other.path());
     store.pack().expect("space");
@@ -185,7 +187,8 @@ fn crash_during_packing_leaves_one_valid_form() {
 
 #[test]
 fn plain_files_are_deleted_only_if_packed_is_intact() {
-    let (dir, other) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("one"));
+    let (dir, other) =
+        (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("one"));
     let store = filled(dir.path());
     copy(dir.path(), other.path());
     store.pack().expect("space");
@@ -206,12 +209,12 @@ fn plain_files_are_deleted_only_if_packed_is_intact() {
     }
     std::fs::write(both.dir().join("chunks/000001"), b"nothing").expect("a file");
     let store = Store::real(dir.path(), limits());
-    let (told, now) = (store.events(), store.blocks.all());
-    assert_eq!(told.iter().filter(|e| e.contains("the one before was still there")).count(), 2);
+    let (message, now) = (store.events(), store.blocks.all());
+    assert_eq!(message.iter().filter(|e| e.contains("using the unpacked copy")).count(), 2);
     let ulids = |all: &[std::sync::Arc<synod_tsdb::Block>]| -> Vec<String> {
         all.iter().map(|b| b.meta().ulid.clone()).collect()
     };
-    assert_eq!(ulids(&now), [&ulids(&all)[..2], &ulids(&all)[3..]].concat(), "{told:?}");
+    assert_eq!(ulids(&now), [&ulids(&all)[..2], &ulids(&all)[3..]].concat(), "{message:?}");
     assert!(!now[0].is_packed() && !now[1].is_packed() && now[2].is_packed());
     assert!(!now[0].dir().join("packed").exists());
     let aside = dir.path().join(format!("damaged-{}.packed", both.meta().ulid));
@@ -224,21 +227,21 @@ fn plain_files_are_deleted_only_if_packed_is_intact() {
 
 #[test]
 fn unpackable_or_unreadable_block_does_not_block_others() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let store = filled(dir.path());
     let all = store.blocks.all();
     // The first block is not writable, and the fifth is truncated.
     let (first, fifth) = (all[0].dir(), all[4].dir());
-    std::fs::create_dir(first.join("packed")).expect("a folder");
+    std::fs::create_dir(first.join("packed")).expect("a directory");
     let chunks = std::fs::File::options().write(true).open(fifth.join("chunks/000001"));
     chunks.and_then(|file| file.set_len(5_000)).expect("shorter");
     assert_eq!((store.pack().expect("space"), store.pack().expect("space")), (9, 0));
     let packed = store.blocks.all().iter().filter(|b| b.is_packed()).count();
     assert_eq!(packed, 7);
-    let told = store.events();
+    let message = store.events();
     for path in [first, fifth] {
-        let wanted = format!("the block {} cannot be packed, look at it", path.display());
-        assert_eq!(told.iter().filter(|e| e.starts_with(&wanted)).count(), 1, "{told:?}");
+        let wanted = format!("the block {} cannot be packed", path.display());
+        assert_eq!(message.iter().filter(|e| e.starts_with(&wanted)).count(), 1, "{message:?}");
     }
     assert!(store.compact().expect("space") > 1);
     let wanted = format!("the block {} cannot be read", fifth.display());
@@ -248,7 +251,7 @@ fn unpackable_or_unreadable_block_does_not_block_others() {
 
 #[test]
 fn unpackable_block_is_kept_and_reported_once() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let store = filled(dir.path());
     let (block, model) = (store.blocks.all()[2].clone(), in_blocks(&store));
     let file = block.dir().join("chunks/000001");
@@ -258,16 +261,19 @@ fn unpackable_block_is_kept_and_reported_once() {
     drop(store);
     let store = Store::real(dir.path(), limits());
     assert_eq!((store.pack().expect("space"), store.pack().expect("space")), (9, 0));
-    let told = store.events();
-    let told: Vec<_> = told.iter().filter(|e| e.contains("cannot be packed")).collect();
-    assert!(told.len() == 1 && told[0].contains("stays as it is"), "no damage: {told:?}");
+    let message = store.events();
+    let message: Vec<_> = message.iter().filter(|e| e.contains("cannot be packed")).collect();
+    assert!(
+        message.len() == 1 && message[0].contains("is left unpacked"),
+        "no damage: {message:?}"
+    );
     assert!(in_blocks(&store) == model);
     assert!(!block.dir().join("packed").exists());
 }
 
 #[test]
 fn corruption_with_valid_checksums_never_panics() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let store = filled(dir.path());
     store.pack().expect("space");
     let file = store.blocks.all()[0].dir().join("packed");

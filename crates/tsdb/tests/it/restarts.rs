@@ -109,13 +109,13 @@ impl Life {
         let on_event = Box::new(|event: synod_tsdb::BlockEvent| {
             assert!(!event.is_error(), "{event}");
         });
-        let blocks = BlockSet::open(&dir.join("blocks"), files, 7, on_event).expect("a folder");
+        let blocks = BlockSet::open(&dir.join("blocks"), files, 7, on_event).expect("a directory");
         let mut head = Head::new(limits);
         let in_blocks = blocks.end().unwrap_or(i64::MIN);
         if let Some(end) = blocks.end() {
             head.raise_floor(end);
         }
-        let mut spill = spills.then(|| ChunkSpiller::open(&dir.join("head")).expect("a folder"));
+        let mut spill = spills.then(|| ChunkSpiller::open(&dir.join("head")).expect("a directory"));
         let opened = SeriesLog::open_spilling(disk, options(), &mut head, spill.as_mut());
         let (log, _) = opened.expect("a log that was never damaged");
         let head = RwLock::new(head);
@@ -141,7 +141,7 @@ struct World {
     clock: i64,
     every: i64,
     blocks_made: usize,
-    story: Vec<String>,
+    steps_taken: Vec<String>,
 }
 
 impl World {
@@ -158,12 +158,12 @@ impl World {
             retention_bytes: 0,
             ..Limits::default()
         };
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let room = Arc::new(AtomicI64::new(i64::MAX));
         let life = Some(Life::begin(dir.path(), MemDisk::default(), limits, &room, true));
         let every = [100, 1_000, 5_000][rng.below(3) as usize];
-        let (model, clock, blocks_made, story) = (Model::new(), BEGIN, 0, Vec::new());
-        World { rng, dir, room, limits, model, life, clock, every, blocks_made, story }
+        let (model, clock, blocks_made, steps_taken) = (Model::new(), BEGIN, 0, Vec::new());
+        World { rng, dir, room, limits, model, life, clock, every, blocks_made, steps_taken }
     }
 
     fn life(&mut self) -> &mut Life {
@@ -191,7 +191,8 @@ impl World {
                 self.numbers(at, series.collect());
             }
         }
-        self.story.push(format!("{rounds} rounds of {count} series until {}", self.clock - BEGIN));
+        self.steps_taken
+            .push(format!("{rounds} rounds of {count} series until {}", self.clock - BEGIN));
     }
 
     fn numbers(&mut self, at: i64, series: Vec<u64>) {
@@ -275,14 +276,14 @@ impl World {
                 sent.expect("it was sent").synced = true;
             }
         }
-        self.story.push(format!("synced {count}"));
+        self.steps_taken.push(format!("synced {count}"));
     }
 
     fn spill(&mut self) {
         let life = self.life();
         if let Some(spill) = &mut life.spill {
             let count = spill.run(&life.head).expect("space");
-            self.story.push(format!("spilled {count}"));
+            self.steps_taken.push(format!("spilled {count}"));
         }
     }
 
@@ -295,14 +296,14 @@ impl World {
     fn cut(&mut self) {
         self.narrow();
         let (range, now) = (self.limits.block_range, self.clock);
-        let tells = !self.chance(4);
+        let reports = !self.chance(4);
         let life = self.life();
         let done = loop {
             match life.blocks.cut(&life.head, now) {
                 Ok(None) => break "all that was due",
                 Ok(Some(until)) => {
                     // The log may learn of the new block later, or never.
-                    if tells {
+                    if reports {
                         life.in_blocks = until;
                     }
                     if let Some(spill) = &mut life.spill {
@@ -313,7 +314,7 @@ impl World {
             }
         };
         self.blocks_made = self.blocks_made.max(self.life().blocks.all().len());
-        self.story.push(format!("cut: {done}"));
+        self.steps_taken.push(format!("cut: {done}"));
     }
 
     fn compact(&mut self) {
@@ -326,7 +327,7 @@ impl World {
         if now % 2 == 0 {
             while life.blocks.pack(&limits, now).unwrap_or(false) {}
         }
-        self.story.push("compacted".into());
+        self.steps_taken.push("compacted".into());
     }
 
     /// Restarts the store after a clean shutdown or a crash.
@@ -352,7 +353,7 @@ impl World {
             // them.
             let _ = std::fs::remove_dir_all(self.dir.path().join("head"));
         }
-        self.story.push(format!("clean: {clean}; spills: {spills}"));
+        self.steps_taken.push(format!("clean: {clean}; spills: {spills}"));
         let life = Life::begin(self.dir.path(), disk, self.limits, &self.room, spills);
         self.life = Some(life);
         let there = self.life().select(&[], i64::MIN, i64::MAX);
@@ -369,8 +370,8 @@ impl World {
 
     /// Randomly corrupts or deletes the spilled chunk files.
     fn damage(&mut self) {
-        let Ok(folder) = std::fs::read_dir(self.dir.path().join("head")) else { return };
-        let mut files: Vec<_> = folder.map(|entry| entry.expect("an entry").path()).collect();
+        let Ok(directory) = std::fs::read_dir(self.dir.path().join("head")) else { return };
+        let mut files: Vec<_> = directory.map(|entry| entry.expect("an entry").path()).collect();
         files.sort();
         for file in files {
             let bytes = std::fs::read(&file).expect("a file");
@@ -389,7 +390,7 @@ impl World {
             }
             .expect("done");
             let name = file.file_name().expect("a name").to_string_lossy().into_owned();
-            self.story.push(format!("damage {what} to {name} at {at}"));
+            self.steps_taken.push(format!("damage {what} to {name} at {at}"));
         }
     }
 
@@ -405,11 +406,16 @@ impl World {
             for (at, sent) in times.range(from..=to) {
                 let got = there.remove(at);
                 let at = at - BEGIN;
-                let story = self.story.join("\n");
-                assert_eq!(got, Some(sent.value), "{story}\n{labels} at {at}, late: {}", sent.late);
+                let steps_taken = self.steps_taken.join("\n");
+                assert_eq!(
+                    got,
+                    Some(sent.value),
+                    "{steps_taken}\n{labels} at {at}, late: {}",
+                    sent.late
+                );
             }
             let first = there.first_key_value().map(|(at, value)| (at - BEGIN, value));
-            assert_eq!(first, None, "{}\n{labels}: never sent", self.story.join("\n"));
+            assert_eq!(first, None, "{}\n{labels}: never sent", self.steps_taken.join("\n"));
         }
         assert!(found.is_empty(), "{:?} were never sent", found.keys());
     }
@@ -438,7 +444,7 @@ impl World {
             36 => {
                 self.gather();
                 self.clock += self.rng.below(4 * self.limits.block_range as u64) as i64;
-                self.story.push(format!("a gap until {}", self.clock - BEGIN));
+                self.steps_taken.push(format!("a gap until {}", self.clock - BEGIN));
             }
             _ => self.ask(),
         }

@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 
 /// Timeout for any wait, long enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Fixture {
     pub monitor: Monitor,
@@ -27,7 +27,7 @@ pub struct Fixture {
 impl Fixture {
     /// Starts a monitor, with this configuration unless it is empty.
     pub fn open(config: &str) -> Fixture {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         if !config.is_empty() {
             std::fs::write(dir.path().join("prometheus.yml"), config).expect("written");
         }
@@ -36,7 +36,7 @@ impl Fixture {
 
     /// Starts a monitor with this configuration and environment.
     pub fn within(config: &str, around: ClusterContext) -> Fixture {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("prometheus.yml"), config).expect("written");
         Fixture { monitor: start(dir.path(), around), dir }
     }
@@ -49,7 +49,7 @@ impl Fixture {
     }
 
     /// Returns the value of one of the monitor's own metrics. The name may include labels.
-    pub fn shows(&self, name: &str) -> f64 {
+    pub fn metric_value(&self, name: &str) -> f64 {
         let page = self.page();
         let line = page.lines().find(|l| l.starts_with(name) && !l.starts_with('#'));
         let value = line.and_then(|l| l.rsplit_once(' ')).and_then(|(_, v)| v.parse().ok());
@@ -95,15 +95,15 @@ impl Fixture {
     }
 
     /// Polls until the query returns the expected result.
-    pub async fn sees(&self, query: &str, wanted: &[(&str, &str)]) {
-        let begun = Instant::now();
+    pub async fn wait_for_result(&self, query: &str, wanted: &[(&str, &str)]) {
+        let started = Instant::now();
         loop {
             let found = self.query(query).await;
             let found: Vec<(&str, &str)> = found.iter().map(|(l, v)| (&**l, &**v)).collect();
             if found == wanted {
                 return;
             }
-            assert!(begun.elapsed() < scaled(PATIENCE), "{query}: {found:?}, wanted {wanted:?}");
+            assert!(started.elapsed() < scaled(TIMEOUT), "{query}: {found:?}, wanted {wanted:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -132,9 +132,9 @@ pub fn start_with(
     let config = dir.join("prometheus.yml");
     settings.config = config.exists().then_some(config);
     let monitor = Monitor::start(settings, around).expect("it starts");
-    let begun = Instant::now();
+    let started = Instant::now();
     while !monitor.is_ready() {
-        assert!(begun.elapsed() < scaled(PATIENCE), "the log is not back");
+        assert!(started.elapsed() < scaled(TIMEOUT), "the log is not back");
         std::thread::sleep(Duration::from_millis(5));
     }
     monitor

@@ -245,9 +245,9 @@ pub fn begin(dir: &Path) -> Monitor {
 }
 
 fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let begun = Instant::now();
+    let started = Instant::now();
     while !done() {
-        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "not yet: {what}");
+        assert!(started.elapsed() < scaled(Duration::from_secs(30)), "not yet: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -277,21 +277,21 @@ pub async fn ask(monitor: &Monitor, path: &str, form: &[(&str, &str)]) -> (Statu
 
 /// Waits until samples older than the given time have left the head.
 pub async fn leaves_the_head(monitor: &Monitor, until: i64) {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let (_, stats) = ask(monitor, "/api/v1/status/tsdb", &[]).await;
         let oldest = stats["data"]["headStats"]["minTime"].as_i64().expect("a time");
         if oldest >= until {
             return;
         }
-        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "no blocks: {oldest}");
+        assert!(started.elapsed() < scaled(Duration::from_secs(30)), "no blocks: {oldest}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("a folder");
-    for entry in std::fs::read_dir(from).expect("a folder") {
+    std::fs::create_dir_all(to).expect("a directory");
+    for entry in std::fs::read_dir(from).expect("a directory") {
         let path = entry.expect("an entry").path();
         let target = to.join(path.file_name().expect("a name"));
         match path.is_dir() {
@@ -319,7 +319,7 @@ pub struct Prometheus {
 impl Prometheus {
     /// Starts empty, or with copies of these blocks.
     pub fn start(blocks: Option<&Path>) -> Prometheus {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("prometheus.yml"), "global: {}\n").expect("the settings");
         if let Some(blocks) = blocks {
             copy(blocks, &dir.path().join("data"));
@@ -348,14 +348,14 @@ impl Prometheus {
     }
 
     fn wait(&mut self) {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let ended = self.process.try_wait().expect("the process");
             let ready = self.send("GET", "/-/ready", "", b"").is_ok_and(|a| a.contains("Ready"));
             if ready && ended.is_none() {
                 return;
             }
-            if ended.is_some() || begun.elapsed() > scaled(Duration::from_secs(30)) {
+            if ended.is_some() || started.elapsed() > scaled(Duration::from_secs(30)) {
                 let log = std::fs::read_to_string(self.dir.path().join("log"));
                 panic!("prometheus is not ready: {ended:?}: {}", log.unwrap_or_default());
             }

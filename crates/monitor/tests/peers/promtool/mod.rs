@@ -134,7 +134,7 @@ fn all() -> Vec<String> {
 
 #[test]
 fn config_validation_matches_promtool() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     for (name, text) in NAMED {
         std::fs::write(dir.path().join(name), text).expect("written");
     }

@@ -53,8 +53,8 @@ fn fill_supplies_missing_operands() {
         ("good + fill(1) fill_left(2) bad", "unexpected <fill_left>"),
         ("good + fill(1) 2", "only allowed between instant vectors"),
     ] {
-        let told = parse(query).expect_err(query).to_string();
-        assert!(told.contains(why), "{query}: {told}");
+        let message = parse(query).expect_err(query).to_string();
+        assert!(message.contains(why), "{query}: {message}");
     }
     // `fill` is not a reserved word.
     assert!(parse("good + fill").is_ok() && parse("fill * fill").is_ok());

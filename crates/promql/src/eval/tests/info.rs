@@ -67,8 +67,8 @@ fn info_uses_newest_series_at_each_step() {
     ] {
         let node = parse(query).expect(query);
         let failed = evaluate(&node, QueryRange::instant(30_000), &m, Limits::default());
-        let told = failed.expect_err(query).to_string();
-        assert!(told.contains(why), "{told}");
+        let message = failed.expect_err(query).to_string();
+        assert!(message.contains(why), "{message}");
     }
     for (query, why) in [
         ("info()", "unexpected"),
@@ -76,8 +76,8 @@ fn info_uses_newest_series_at_each_step() {
         ("info(up, {}, {})", "unexpected"),
         ("info(1)", "expected type instant vector"),
     ] {
-        let told = parse(query).expect_err(query).to_string();
-        assert!(told.contains(why), "{query}: {told}");
+        let message = parse(query).expect_err(query).to_string();
+        assert!(message.contains(why), "{query}: {message}");
     }
     for query in ["info(up)", "info(up, {})", "info(up, {a=~\".*\", __name__=\"b\"})"] {
         assert_eq!(parse(query).expect(query).to_string(), query);

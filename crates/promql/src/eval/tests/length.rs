@@ -46,8 +46,8 @@ fn duration_expressions_are_evaluated() {
     ] {
         let node = parse(query).expect(query);
         let failed = evaluate(&node, QueryRange::instant(90_000), &m, Limits::default());
-        let told = failed.expect_err(query).to_string();
-        assert!(told.contains(why), "{query}: {told}");
+        let message = failed.expect_err(query).to_string();
+        assert!(message.contains(why), "{query}: {message}");
     }
 }
 
@@ -64,8 +64,8 @@ fn invalid_constant_durations_fail_at_parse_time() {
         ("a[100y * 100y]", "duration out of range"),
         ("a offset offset", "expected duration"),
     ] {
-        let told = parse(query).expect_err(query).to_string();
-        assert!(told.contains(why), "{query}: {told}");
+        let message = parse(query).expect_err(query).to_string();
+        assert!(message.contains(why), "{query}: {message}");
     }
     let many = format!("a[{}1]", "1+".repeat(300));
     assert!(parse(&many).expect_err("too many").to_string().contains("more than"));

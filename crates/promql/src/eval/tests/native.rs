@@ -241,8 +241,8 @@ fn computed_histograms_count_toward_sample_limit() {
     let limits = Limits { samples: 2_500, ..Limits::default() };
     for query in ["h * 2", "sum(h)", "rate(h[5m])", "h + h", "sum_over_time(h[5m])"] {
         let node = parse(query).expect("a query");
-        let told = evaluate(&node, range, &m, limits).expect_err(query).to_string();
-        assert!(told.contains("too many samples"), "{query}: {told}");
+        let message = evaluate(&node, range, &m, limits).expect_err(query).to_string();
+        assert!(message.contains("too many samples"), "{query}: {message}");
         evaluate(&node, QueryRange::instant(20_000), &m, limits).expect(query);
     }
 }

@@ -27,21 +27,21 @@ pub struct Store {
     pub blocks: BlockSet,
     pub limits: Limits,
     pub spill: Mutex<ChunkSpiller>,
-    pub told: Arc<Mutex<Vec<String>>>,
+    pub event_log: Arc<Mutex<Vec<String>>>,
 }
 
 impl Store {
     pub fn open(dir: &Path, limits: Limits, files: Arc<dyn FileSystem>) -> Store {
-        let told = Arc::new(Mutex::new(Vec::new()));
-        let hears = told.clone();
+        let event_log = Arc::new(Mutex::new(Vec::new()));
+        let sink = event_log.clone();
         let on_event = Box::new(move |event: synod_tsdb::BlockEvent| {
-            hears.lock().expect("no panic").push(event.to_string());
+            sink.lock().expect("no panic").push(event.to_string());
         });
-        let blocks = BlockSet::open(dir, files, 7, on_event).expect("a folder");
+        let blocks = BlockSet::open(dir, files, 7, on_event).expect("a directory");
         let mut head = Head::new(limits);
         head.raise_floor(blocks.end().unwrap_or(i64::MIN / 4));
-        let spill = ChunkSpiller::open(&dir.with_extension("head")).expect("a folder");
-        Store { head: RwLock::new(head), blocks, limits, spill: Mutex::new(spill), told }
+        let spill = ChunkSpiller::open(&dir.with_extension("head")).expect("a directory");
+        Store { head: RwLock::new(head), blocks, limits, spill: Mutex::new(spill), event_log }
     }
 
     pub fn real(dir: &Path, limits: Limits) -> Store {
@@ -110,7 +110,7 @@ impl Store {
     }
 
     pub fn events(&self) -> Vec<String> {
-        std::mem::take(&mut *self.told.lock().expect("no panic"))
+        std::mem::take(&mut *self.event_log.lock().expect("no panic"))
     }
 }
 
@@ -129,8 +129,8 @@ impl Drop for Store {
 
 /// Copies a directory recursively.
 pub fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("a folder");
-    for entry in std::fs::read_dir(from).expect("a folder") {
+    std::fs::create_dir_all(to).expect("a directory");
+    for entry in std::fs::read_dir(from).expect("a directory") {
         let entry = entry.expect("an entry");
         let to = to.join(entry.file_name());
         if entry.file_type().expect("a kind").is_dir() {
@@ -142,9 +142,9 @@ pub fn copy(from: &Path, to: &Path) {
 }
 
 /// Lists the files in a directory recursively.
-pub fn files(folder: &Path) -> Vec<PathBuf> {
+pub fn files(directory: &Path) -> Vec<PathBuf> {
     let mut all = Vec::new();
-    for entry in std::fs::read_dir(folder).expect("a folder") {
+    for entry in std::fs::read_dir(directory).expect("a directory") {
         let path = entry.expect("an entry").path();
         if path.is_dir() { all.append(&mut files(&path)) } else { all.push(path) }
     }
