@@ -101,9 +101,10 @@ impl BackupKey {
             return Err(BackupError::Unsupported(reason));
         }
         let compressed = lz4_flex::block::compress(content);
-        let (codec, payload) = match compressed.len() < content.len() {
-            true => (CODEC_LZ4, &compressed[..]),
-            false => (CODEC_NONE, content),
+        let (codec, payload) = if compressed.len() < content.len() {
+            (CODEC_LZ4, &compressed[..])
+        } else {
+            (CODEC_NONE, content)
         };
         let (nonce, length) = (random::<NONCE_LEN>()?, (content.len() as u32).to_le_bytes());
         let mut file = [&MAGIC[..], &[FORMAT_VERSION], &nonce, &[codec], &length, payload].concat();

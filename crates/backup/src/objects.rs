@@ -53,18 +53,20 @@ impl Copier<'_> {
         self.source.keep_alive();
         let data = self.source.read(ranges)?;
         let wanted: u64 = ranges.iter().map(|range| range.to - range.from).sum();
-        match data.len() as u64 == wanted {
-            true => Ok(data),
-            false => Err(format!("the cluster sent {} bytes instead of {wanted}", data.len())),
+        if data.len() as u64 == wanted {
+            Ok(data)
+        } else {
+            Err(format!("the cluster sent {} bytes instead of {wanted}", data.len()))
         }
     }
 
     /// Notes an unreadable blob. The backup goes on, so that its error can name several.
     fn fail(&mut self, entry: &CatalogEntry, reason: &str) -> Result<()> {
         self.unreadable.push(format!("{}: {reason}", entry.describe()));
-        match self.unreadable.len() < UNREADABLE_MAX {
-            true => Ok(()),
-            false => Err(BackupError::Unreadable(std::mem::take(&mut self.unreadable))),
+        if self.unreadable.len() < UNREADABLE_MAX {
+            Ok(())
+        } else {
+            Err(BackupError::Unreadable(std::mem::take(&mut self.unreadable)))
         }
     }
 

@@ -165,10 +165,7 @@ impl Repository {
     /// Reads the manifest of a backup.
     pub fn manifest(&self, id: &str) -> Result<Manifest> {
         let name = format!("{MANIFESTS}/{id}");
-        let file = match is_backup_id(id) {
-            true => read_file(&self.target, &name)?,
-            false => None,
-        };
+        let file = if is_backup_id(id) { read_file(&self.target, &name)? } else { None };
         let Some(file) = file else {
             let reason = format!("there is no backup {id:?}: see `synod backup list`");
             return Err(BackupError::NotFound(reason));

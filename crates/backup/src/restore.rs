@@ -44,9 +44,10 @@ impl<'a> ExtentReader<'a> {
         self.cache.insert(0, (extent.chunk, content.clone()));
         self.cache.truncate(CACHED_CHUNKS);
         let (from, length) = (extent.offset as usize, extent.length as usize);
-        match from + length <= content.len() {
-            true => Ok(content.slice(from..from + length)),
-            false => Err(BackupError::damaged(&extent.chunk.file_name(), "it is too short")),
+        if from + length <= content.len() {
+            Ok(content.slice(from..from + length))
+        } else {
+            Err(BackupError::damaged(&extent.chunk.file_name(), "it is too short"))
         }
     }
 }

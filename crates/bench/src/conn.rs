@@ -76,7 +76,7 @@ impl Conn {
             check_status(&trailers)?;
         }
         if bytes.len() < 5 {
-            return Err("an answer without a message".into());
+            return Err("a response without a message".into());
         }
         O::decode(bytes.freeze().slice(5..)).map_err(|e| e.to_string())
     }

@@ -109,8 +109,8 @@ fn evaluate(judge: &Detector, arrivals: &[u64]) -> (u64, f64) {
 
 pub async fn run(args: DetectorArgs) -> Outcome {
     println!(
-        "An instance that reports every {} ms, {} s a condition. Suspected though it lives, times an \
-         hour; and ms until it is, had it died.\n",
+        "An instance that reports every {} ms, {} s a condition. False suspicions per \
+         hour; and ms until a real failure is detected.\n",
         args.every, args.seconds
     );
     println!("| judged by | quiet | busy machine | paused now and then |\n|---|---|---|---|");
@@ -143,14 +143,14 @@ async fn record_arrivals(args: &DetectorArgs, condition: Condition) -> Outcome<V
     let registered = client.register(&service, INSTANCE, session.id(), &record).await;
     registered.map_err(|e| e.to_string())?;
     let mut reports = client.follow(&report_key(&service, INSTANCE));
-    let own = std::env::current_exe().map_err(|e| format!("where is this program? {e}"))?;
+    let own = std::env::current_exe().map_err(|e| format!("cannot find this executable: {e}"))?;
     let mut child = Command::new(own)
         .args(["bench", "reporter", &service, "--every", &args.every.to_string()])
         .args(["--endpoints", &args.cluster.endpoints.join(",")])
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .spawn()
-        .map_err(|e| format!("cannot start the process that reports: {e}"))?;
+        .map_err(|e| format!("cannot start the reporting process: {e}"))?;
     let busy = Busy::spawn(if condition == Condition::Busy { 2 } else { 0 });
     let pid = child.id().and_then(|id| rustix::process::Pid::from_raw(id as i32));
     let pauses = tokio::spawn(pause(pid.filter(|_| condition == Condition::Paused)));

@@ -69,11 +69,13 @@ struct FailoverReport {
     /// Histogram of failover times, as pairs of upper bound in milliseconds and count.
     by_ms: Vec<(u64, u64)>,
     /// Number of times that two instances were active at once.
-    doubles: u64,
+    #[serde(rename = "doubles")]
+    double_activations: u64,
     /// Number of times that the fencing token did not increase.
     stale_tokens: u64,
     /// Number of failovers without an injected failure.
-    unasked: u64,
+    #[serde(rename = "unasked")]
+    spurious_failovers: u64,
 }
 
 /// Returns milliseconds on the monotonic clock, which all local processes share.
@@ -86,10 +88,10 @@ fn monotonic_ms() -> f64 {
 pub async fn work(args: WorkerArgs) -> Outcome {
     let to_message = |e: &dyn std::fmt::Display| format!("{}: {e}", args.log.display());
     let lock = File::create(args.log.with_extension("lock")).map_err(|e| to_message(&e))?;
-    let alone = lock.try_lock().is_ok();
-    let activations = monotonic_ms();
+    let is_exclusive = lock.try_lock().is_ok();
+    let now_ms = monotonic_ms();
     let of = |name: &str| std::env::var(name).unwrap_or_default();
-    let line = format!("{activations} {} {} {alone}\n", of("SYNOD_INSTANCE"), of("SYNOD_TOKEN"));
+    let line = format!("{now_ms} {} {} {is_exclusive}\n", of("SYNOD_INSTANCE"), of("SYNOD_TOKEN"));
     let mut log = OpenOptions::new().append(true).create(true).open(&args.log);
     let log = log.as_mut().map_err(|e| to_message(&e))?;
     log.write_all(line.as_bytes()).map_err(|e| to_message(&e))?;
@@ -101,19 +103,19 @@ struct Activation {
     at_ms: f64,
     instance: usize,
     token: i64,
-    alone: bool,
+    is_exclusive: bool,
 }
 
 fn read_log(log: &Path) -> Vec<Activation> {
     let text = std::fs::read_to_string(log).unwrap_or_default();
     let whole = text.rfind('\n').map_or("", |end| &text[..end]);
     let line = |line: &str| {
-        let mut to_message = line.split(' ');
+        let mut fields = line.split(' ');
         Some(Activation {
-            at_ms: to_message.next()?.parse().ok()?,
-            instance: to_message.next()?.parse().ok()?,
-            token: to_message.next()?.parse().ok()?,
-            alone: to_message.next()? == "true",
+            at_ms: fields.next()?.parse().ok()?,
+            instance: fields.next()?.parse().ok()?,
+            token: fields.next()?.parse().ok()?,
+            is_exclusive: fields.next()? == "true",
         })
     };
     whole.lines().filter_map(line).collect()
@@ -159,7 +161,8 @@ impl Agents {
     }
 
     fn start(&self, instance: usize) -> Outcome<Child> {
-        let own = std::env::current_exe().map_err(|e| format!("where is this program? {e}"))?;
+        let own =
+            std::env::current_exe().map_err(|e| format!("cannot find this executable: {e}"))?;
         let check =
             self.listeners.get(instance).map(|l| format!("--check=tcp:127.0.0.1:{}", l.port));
         Command::new(&own)
@@ -203,7 +206,7 @@ impl Drop for Agents {
 
 pub async fn run(args: ServiceArgs) -> Outcome {
     if args.instances < 2 {
-        return Err("a service that can fail over has two instances at least".into());
+        return Err("a service that can fail over needs at least two instances".into());
     }
     let id = std::process::id();
     let dir = std::env::temp_dir().join(format!("synod-bench-{id}"));
@@ -238,7 +241,7 @@ pub async fn run(args: ServiceArgs) -> Outcome {
 async fn fail_over(agents: &mut Agents) -> Outcome<u64> {
     let log = read_log(&agents.log());
     let (active, activations) =
-        (log.last().map(|b| b.instance).ok_or("nobody is active")?, log.len());
+        (log.last().map(|b| b.instance).ok_or("no instance is active")?, log.len());
     let killed = monotonic_ms();
     match agents.listeners.get_mut(active) {
         Some(listening) => listening.stop().await,
@@ -254,7 +257,7 @@ async fn fail_over(agents: &mut Agents) -> Outcome<u64> {
             break next.at_ms;
         }
         if begun.elapsed() > STEP_TIMEOUT {
-            return Err(format!("nobody follows instance {active}"));
+            return Err(format!("no instance took over from instance {active}"));
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     };
@@ -289,8 +292,8 @@ fn report(
         p99_ms: at(0.99),
         max_ms: took.max() as f64 / 1e3,
         by_ms,
-        doubles: log.iter().filter(|b| !b.alone).count() as u64,
-        unasked: (log.len() as u64).saturating_sub(1 + took.len()),
+        double_activations: log.iter().filter(|b| !b.is_exclusive).count() as u64,
+        spurious_failovers: (log.len() as u64).saturating_sub(1 + took.len()),
         stale_tokens: log.windows(2).filter(|w| w[1].token <= w[0].token).count() as u64,
     }
 }
@@ -300,17 +303,17 @@ fn print(s: &FailoverReport, output: OutputFormat) {
         OutputFormat::Json => println!("{}", serde_json::to_string(s).unwrap_or_default()),
         OutputFormat::Text => {
             println!(
-                "{} failures ({}) of the active one of {}: {} times two were active, {} tokens did not grow, \
-                 {} switches without one",
+                "{} failures ({}) of the active one of {}: {} times two were active, {} tokens did not increase, \
+                 {} switches without a failure",
                 s.kills,
                 match s.kill {
                     FailureMode::Agent => "agent killed",
                     FailureMode::Check => "check refused",
                 },
                 s.instances,
-                s.doubles,
+                s.double_activations,
                 s.stale_tokens,
-                s.unasked
+                s.spurious_failovers
             );
             println!(
                 "  until the next was active, ms: p50 {:.0}  p90 {:.0}  p99 {:.0}  max {:.0}",

@@ -201,7 +201,7 @@ impl SizeLoad {
         }
         let url = format!("http://{}", endpoints[0].trim_start_matches("http://"));
         let endpoint = Endpoint::from_shared(url).map_err(|e| e.to_string())?.tcp_nodelay(true);
-        let channel = endpoint.connect().await.map_err(|e| format!("cannot reach it: {e}"))?;
+        let channel = endpoint.connect().await.map_err(|e| format!("cannot connect: {e}"))?;
         let value = vec![b'v'; args.value_bytes].into();
         Ok(SizeLoad { conns, channel, size: args.size, value, kept: Mutex::default() })
     }

@@ -66,7 +66,7 @@ pub async fn run(args: WatchArgs) -> Outcome {
     report.print(args.output);
     let (want, got) = (stats.writes.get() * args.watchers as u64, stats.events.get());
     if want != got {
-        return Err(format!("{want} events were due and {got} came"));
+        return Err(format!("{want} events were expected, but {got} arrived"));
     }
     Ok(())
 }
@@ -81,7 +81,7 @@ async fn drive(args: WatchArgs, stats: Rc<WatchStats>) -> Outcome<BenchReport> {
                 .tcp_nodelay(true)
                 .initial_stream_window_size(4 << 20)
                 .initial_connection_window_size(64 << 20);
-            channels.push(endpoint.connect().await.map_err(|e| format!("cannot reach it: {e}"))?);
+            channels.push(endpoint.connect().await.map_err(|e| format!("cannot connect: {e}"))?);
         }
     }
     let mut ready = Vec::new();

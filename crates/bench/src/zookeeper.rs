@@ -214,7 +214,7 @@ impl Session {
     async fn packet(&mut self) -> Outcome<Bytes> {
         let length = self.stream.read_i32().await.map_err(|e| e.to_string())?;
         let length = usize::try_from(length).ok().filter(|l| *l <= PACKET_MAX);
-        let mut packet = vec![0; length.ok_or("a packet of no sensible length")?];
+        let mut packet = vec![0; length.ok_or("invalid packet length")?];
         self.stream.read_exact(&mut packet).await.map_err(|e| e.to_string())?;
         Ok(packet.into())
     }
@@ -223,7 +223,7 @@ impl Session {
     async fn read_response(&mut self) -> Outcome<(i32, i32, Bytes)> {
         let mut packet = self.packet().await?;
         if packet.remaining() < 16 {
-            return Err("an answer without a head".into());
+            return Err("a response without a header".into());
         }
         let (number, _, error) = (packet.get_i32(), packet.get_i64(), packet.get_i32());
         if number == NOTIFICATION_XID && packet.remaining() >= 8 {
@@ -316,7 +316,7 @@ fn put_text_and(out: &mut Vec<u8>, text: &str, rest: impl FnOnce(&mut Vec<u8>)) 
 }
 
 fn take_text(packet: &mut Bytes) -> Outcome<String> {
-    let short = || "an answer that ends too early".to_owned();
+    let short = || "a truncated response".to_owned();
     if packet.remaining() < 4 {
         return Err(short());
     }
@@ -329,7 +329,7 @@ fn take_text(packet: &mut Bytes) -> Outcome<String> {
 
 fn take_list(mut packet: Bytes) -> Outcome<BTreeSet<String>> {
     if packet.remaining() < 4 {
-        return Err("an answer that ends too early".into());
+        return Err("a truncated response".into());
     }
     let count = packet.get_i32();
     (0..count).map(|_| take_text(&mut packet)).collect()

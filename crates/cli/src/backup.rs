@@ -279,7 +279,7 @@ fn restore(source: &SourceArgs, selection: Selection<'_>, node: &NewNodeArgs) ->
     }
     if member.data_dir.join("member.json").exists() {
         let dir = member.data_dir.display();
-        return Err(format!("{dir} already holds a node's data: name another"));
+        return Err(format!("{dir} already holds a node's data: choose another directory"));
     }
     let repository = open(&source.from, &source.key.key_file)?;
     let manifest = repository.select(selection).map_err(|e| e.to_string())?;

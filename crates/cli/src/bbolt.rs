@@ -46,7 +46,7 @@ fn corrupt_error(reason: &str) -> String {
 
 fn array_at<const N: usize>(bytes: &[u8], at: usize) -> Outcome<[u8; N]> {
     let found = bytes.get(at..).and_then(|rest| rest.first_chunk::<N>());
-    found.copied().ok_or_else(|| corrupt_error("a page ends early"))
+    found.copied().ok_or_else(|| corrupt_error("a page is truncated"))
 }
 
 fn u16_at(bytes: &[u8], at: usize) -> Outcome<u16> {
@@ -91,7 +91,7 @@ impl Bbolt {
             parse_meta(&begin)
         });
         let (_, page_bytes, pages, root) =
-            found.max().ok_or_else(|| corrupt_error("neither description of the whole is good"))?;
+            found.max().ok_or_else(|| corrupt_error("both meta pages are invalid"))?;
         // Every later bound relies on the page count.
         let length = file.metadata().map_err(|e| e.to_string())?.len();
         if pages > length / page_bytes {
@@ -105,7 +105,7 @@ impl Bbolt {
     fn page(&self, id: u64) -> Outcome<Vec<u8>> {
         let read = |count: u64| {
             if id.checked_add(count).is_none_or(|end| end > self.pages) {
-                return Err(corrupt_error("it names a page beyond its end"));
+                return Err(corrupt_error("it refers to a page beyond the end of the file"));
             }
             if count * self.page_bytes > PAGE_BYTES_MAX {
                 let most = PAGE_BYTES_MAX >> 20;
@@ -113,12 +113,12 @@ impl Bbolt {
             }
             let mut bytes = vec![0; (count * self.page_bytes) as usize];
             let read = self.file.read_exact_at(&mut bytes, id * self.page_bytes);
-            read.map_err(|_| corrupt_error("the file ends early"))?;
+            read.map_err(|_| corrupt_error("the file is truncated"))?;
             Ok(bytes)
         };
         let first = read(1)?;
         if u64_at(&first, 0)? != id {
-            return Err(corrupt_error("a page has another's number"));
+            return Err(corrupt_error("a page has the wrong page number"));
         }
         match u32_at(&first, 12)? {
             0 => Ok(first),
@@ -181,12 +181,15 @@ fn visit_page(page: &[u8], visit: &mut impl FnMut(&[u8], &[u8]) -> Outcome) -> O
                     [4, 8, 12].map(|field| u32_at(page, entry + field).map(|n| n as usize));
                 let (from, key, value) = (entry + at?, key?, value?);
                 let both = page.get(from..from + key + value);
-                let both = both.ok_or_else(|| corrupt_error("a pair lies beyond its page"))?;
+                let both =
+                    both.ok_or_else(|| corrupt_error("a key-value pair extends beyond its page"))?;
                 room =
                     room.checked_sub(both.len()).ok_or_else(|| corrupt_error("pairs overlap"))?;
                 visit(&both[..key], &both[key..])?;
             }
-            _ => return Err(corrupt_error("a tree has a page of another kind")),
+            _ => {
+                return Err(corrupt_error("a tree has a page that is neither a branch nor a leaf"));
+            }
         }
     }
     Ok(below)
@@ -242,7 +245,7 @@ mod tests {
         let endless = page(1, LEAF, 1, u32::MAX, &pair);
         refused(u64::MAX, 2, &endless, "but the file has");
         refused(3, 2, &endless, "but the file has");
-        refused(2, 2, &endless, "beyond its end");
+        refused(2, 2, &endless, "beyond the end");
         refused(70_000, 70_000, &page(1, LEAF, 1, 66_000, &pair), "more than 256 MiB");
         refused(2, 2, &page(1, LEAF, u16::MAX, 0, &pair), "more entries");
         refused(2, 2, &page(1, LEAF, 2, 0, &pair.repeat(2)), "overlap");

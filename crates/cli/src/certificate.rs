@@ -86,7 +86,7 @@ impl CertificateCommand {
 fn parse_serial(text: &str) -> Result<String, String> {
     let digits = text.replace(':', "").to_ascii_lowercase();
     if digits.is_empty() || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return Err("a serial number in hexadecimal is expected".into());
+        return Err("expected a hexadecimal serial number".into());
     }
     Ok(digits.trim_start_matches('0').to_owned())
 }
@@ -122,9 +122,10 @@ async fn revoke(connect: &ConnectArgs, serial: &str) -> Outcome {
     {
         return Err(reason);
     }
-    match connect.is_json() {
-        true => println!("{}", json!({ "serial": serial })),
-        false => println!("certificate {serial} is revoked"),
+    if connect.is_json() {
+        println!("{}", json!({ "serial": serial }))
+    } else {
+        println!("certificate {serial} is revoked")
     }
     Ok(())
 }
@@ -135,9 +136,10 @@ async fn list(connect: &ConnectArgs) -> Outcome {
     request.metadata_mut().insert(RECORDS_HEADER, MetadataValue::from_static("1"));
     let roles = connect.call(auth.role_list(request)).await?.roles;
     for serial in roles.iter().filter_map(|role| role.strip_prefix(REVOKED_PREFIX)) {
-        match connect.is_json() {
-            true => println!("{}", json!({ "serial": serial })),
-            false => println!("{}", printable(serial)),
+        if connect.is_json() {
+            println!("{}", json!({ "serial": serial }))
+        } else {
+            println!("{}", printable(serial))
         }
     }
     Ok(())

@@ -83,7 +83,7 @@ pub fn read_pairs(
     mut take: impl FnMut(StagedPairs) -> Outcome,
 ) -> Outcome<SnapshotHeader> {
     let history =
-        file.bucket("key")?.ok_or("this database of bbolt is not etcd's: no bucket `key`")?;
+        file.bucket("key")?.ok_or("this bbolt file is not an etcd database: no bucket `key`")?;
     let mut head = read_header(file)?;
     // Find each key's latest revision, omitting deleted keys.
     let mut live: HashMap<Bytes, (i64, u32)> = HashMap::new();
@@ -92,9 +92,10 @@ pub fn read_pairs(
         head.revision = head.revision.max(main);
         let key = mvccpb::KeyValue::decode(value).map_err(decode_error("a pair"))?.key;
         // A restore that bumps the revision leaves a record with an empty key.
-        match deleted || key.is_empty() {
-            true => drop(live.remove(&key)),
-            false => drop(live.insert(key, (main, sub))),
+        if deleted || key.is_empty() {
+            drop(live.remove(&key))
+        } else {
+            drop(live.insert(key, (main, sub)))
         }
         Ok(())
     })?;

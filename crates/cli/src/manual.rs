@@ -33,7 +33,7 @@ impl ManualArgs {
     /// Writes the man pages.
     pub fn run(&self, commands: Command) -> Outcome {
         let dir = self.dir.display();
-        std::fs::create_dir_all(&self.dir).map_err(|e| format!("cannot make {dir}: {e}"))?;
+        std::fs::create_dir_all(&self.dir).map_err(|e| format!("cannot create {dir}: {e}"))?;
         clap_mangen::generate_to(commands, &self.dir)
             .map_err(|e| format!("cannot write the pages to {dir}: {e}"))
     }

@@ -170,7 +170,7 @@ fn unresolved_problems(node: &NodeStatus) -> Vec<String> {
         None => vec![format!("{name} does not answer: {}", printable(&node.why))],
         // The node has no record of the scrub request.
         Some(status) if status.scrub.asked == 0 => {
-            vec![format!("{name} was started again meanwhile, or is of an older version")]
+            vec![format!("{name} was restarted in the meantime, or runs an older version")]
         }
         Some(StorageStatus { scrub, .. }) => {
             let more = scrub.failed.saturating_sub(scrub.why.len() as u64);
@@ -184,7 +184,7 @@ fn row(node: &NodeStatus) -> [String; 6] {
     let of =
         |value: fn(&StorageStatus) -> String| node.status.as_ref().map(value).unwrap_or_default();
     let state = match &node.status {
-        _ if node.lost => "lost: others make its copies".into(),
+        _ if node.lost => "lost: other nodes recreate its replicas".into(),
         None => format!("does not answer: {}", node.why),
         Some(StorageStatus { unreadable: count @ 1.., .. }) => {
             format!("{count} objects cannot be read")
@@ -229,7 +229,7 @@ async fn print_explanation(
 pub async fn access(client: &Client) -> Outcome<KeyPair> {
     let found = client.get(KEY_PAIR_KEY).await.map_err(|e| e.to_string())?;
     let found = found.ok_or(
-        "the cluster has no objects: start its nodes with --listen-s3-urls, http://HOST:9000 say",
+        "the cluster has no objects: start its nodes with --listen-s3-urls, such as http://HOST:9000",
     )?;
     from_slice(&found).map_err(|e| format!("the key {KEY_PAIR_KEY}: {e}"))
 }
@@ -296,7 +296,7 @@ pub(crate) async fn call_with_body<T: DeserializeOwned>(
             Err(e) => refused.push(format!("  {name} at {}: {e}", node.url)),
         }
     }
-    Err(format!("no node with objects can say it:\n{}", refused.join("\n")))
+    Err(format!("no storage node responded:\n{}", refused.join("\n")))
 }
 
 /// Sends a signed request to one storage node, and returns the status and body.
@@ -348,8 +348,8 @@ fn format_explanation(object: &str, caller: &str, found: &ObjectReport) -> Strin
         }
     }
     for ActionDecision { action, allowed, rule } in &found.rights {
-        let said = if *allowed { "allowed" } else { "refused" };
-        out += &format!("{}: {action} is {said}: {}\n", printable(caller), printable(rule));
+        let decision = if *allowed { "allowed" } else { "refused" };
+        out += &format!("{}: {action} is {decision}: {}\n", printable(caller), printable(rule));
     }
     out
 }

@@ -60,7 +60,7 @@ pub fn check(paths: &[PathBuf], lint_fatal: bool) -> Outcome {
         return Err(format!("{wrong} of {} files cannot be used", paths.len()));
     }
     if lint_fatal && doubtful > 0 {
-        eprintln!("synod: {doubtful} doubtful rules or names");
+        eprintln!("synod: {doubtful} lint warnings about rules or names");
         std::process::exit(EXIT_LINT);
     }
     Ok(())

@@ -37,23 +37,24 @@ pub fn run(args: &SeriesArgs) -> Outcome {
 fn unpack_all(dir: &Path, to: &Path) -> Outcome {
     let blocks = block_dirs(dir)?;
     // Prometheus's tools expect a `wal` directory next to the blocks, even if it is empty.
-    fs::create_dir_all(to.join("wal")).map_err(|e| format!("cannot make {}: {e}", to.display()))?;
-    let mut went = 0;
+    fs::create_dir_all(to.join("wal"))
+        .map_err(|e| format!("cannot create {}: {e}", to.display()))?;
+    let mut vanished = 0;
     for block in &blocks {
         match unpack(block, to) {
             Ok(made) => println!("{}", made.display()),
             Err(BlockError::Io(e)) if e.kind() == ErrorKind::AlreadyExists => {
-                eprintln!("{}: {} has it already", block.display(), to.display());
+                eprintln!("{}: already exists in {}", block.display(), to.display());
             }
             // The node compacted, packed or dropped the block.
-            Err(_) if !block.exists() => went += 1,
+            Err(_) if !block.exists() => vanished += 1,
             Err(e) => return Err(format!("cannot unpack {}: {e}", block.display())),
         }
     }
-    match went {
+    match vanished {
         0 => Ok(()),
         _ => Err(format!(
-            "{went} blocks went or became others meanwhile, as blocks of a running node do: run it again"
+            "{vanished} blocks were deleted or compacted by the running node in the meantime: run it again"
         )),
     }
 }
@@ -66,16 +67,17 @@ fn block_dirs(dir: &Path) -> Outcome<Vec<PathBuf>> {
         return Ok(vec![whole]);
     }
     let below = dir.join("series/blocks");
-    let folder = if below.exists() { &below } else { dir };
-    let entries = fs::read_dir(folder)
-        .map_err(|e| format!("cannot read {}: {e}; is it a folder of blocks?", folder.display()))?;
+    let blocks_dir = if below.exists() { &below } else { dir };
+    let entries = fs::read_dir(blocks_dir).map_err(|e| {
+        format!("cannot read {}: {e}; is it a directory of blocks?", blocks_dir.display())
+    })?;
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
     let mut blocks: Vec<PathBuf> = paths.filter(|p| BlockId::from_dir(p).is_some()).collect();
     blocks.sort();
     if blocks.is_empty() {
         return Err(format!(
             "{} has no blocks: a node's data directory has them once its series are three hours old",
-            folder.display()
+            blocks_dir.display()
         ));
     }
     Ok(blocks)

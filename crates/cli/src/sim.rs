@@ -86,7 +86,9 @@ impl SimArgs {
             );
         }
         if self.svg.is_none() && (self.from > 0 || self.to.is_some()) {
-            return Err("--from and --to are the times of a diagram: give --svg too".into());
+            return Err(
+                "--from and --to set the time range of a diagram, so they require --svg".into()
+            );
         }
         if self.to.is_some_and(|to| to <= self.from) {
             return Err(format!("--to must be after --from, which is {} ms", self.from));
@@ -150,7 +152,7 @@ fn print_summary(r: &Report, seeds: u64, started: Instant) {
     println!(
         "{seeds} seeds: {:.1} s simulated, {} faults, {} messages, {} \
          entries agreed on, {} requests answered, {} revisions watched, {} reads from caches, \
-         {} sessions went on after jeopardy, {} writes lost their right on the way",
+         {} sessions survived jeopardy, {} writes lost their permission in flight",
         r.ms as f64 / 1e3,
         r.faults,
         r.messages,

@@ -96,7 +96,8 @@ struct RestoreArgs {
 }
 
 fn cell_and_file(text: &str) -> Result<(String, PathBuf), &'static str> {
-    let (name, file) = text.split_once('=').ok_or("write NAME=FILE, such as orders=orders.db")?;
+    let (name, file) =
+        text.split_once('=').ok_or("expected NAME=FILE, such as orders=orders.db")?;
     Ok((name.to_owned(), file.into()))
 }
 
@@ -218,8 +219,8 @@ impl TempFile {
     pub(crate) fn next_to(path: &Path) -> Outcome<TempFile> {
         let name = path.file_name().ok_or_else(|| format!("{}: no file", path.display()))?;
         // Use a random suffix, because PIDs are not unique across containers.
-        let life = RandomState::new().hash_one(name);
-        let temp = format!(".{}.{life:016x}.part", name.to_string_lossy());
+        let nonce = RandomState::new().hash_one(name);
+        let temp = format!(".{}.{nonce:016x}.part", name.to_string_lossy());
         let temp = path.with_file_name(temp);
         File::create_new(&temp).map_err(|e| format!("{}: {e}", path.display()))?;
         Ok(TempFile(temp))
@@ -295,7 +296,7 @@ fn with_path(path: &Path, reason: &str) -> String {
 }
 
 fn invalid_snapshot(reason: &str) -> String {
-    format!("not a whole snapshot: {reason}")
+    format!("incomplete snapshot: {reason}")
 }
 
 /// Verifies the file and passes its records to `take`. Errors omit the path, which may be that of a
@@ -320,7 +321,7 @@ fn read(path: &Path, mut take: impl FnMut(Pairs) -> Outcome) -> Outcome<Snapshot
     while left > 0 {
         let n = file.read(&mut buffer[..(1usize << 20).min(left as usize)]).map_err(io)?;
         if n == 0 {
-            return Err(invalid_snapshot("its stated length is beyond its end"));
+            return Err(invalid_snapshot("its stated length exceeds the file size"));
         }
         let pairs = reader.feed(&buffer[..n]).map_err(|e| invalid_snapshot(&e.to_string()))?;
         keys += pairs.iter().filter(|(space, _, _)| *space == Space::Latest).count() as u64;
@@ -370,7 +371,7 @@ fn verify_checksum(path: &Path, bytes: u64) -> Outcome<(u64, String)> {
     let mut stored = [0u8; 32];
     file.read_exact(&mut stored).map_err(io)?;
     if hash.finalize()[..] != stored {
-        return Err(invalid_snapshot("its SHA-256 does not hold"));
+        return Err(invalid_snapshot("its SHA-256 does not match"));
     }
     let digits = stored.iter().map(|b| format!("{b:02x}")).collect();
     Ok((u64::from_le_bytes(tail), digits))

@@ -65,12 +65,14 @@ pub fn run(TakeoverArgs { what, connect }: TakeoverArgs) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|e| format!("cannot start a runtime: {e}"))?.block_on(async {
         if !access::has_explicit_endpoints() {
-            return Err("say where the etcd is, with --endpoints".into());
+            return Err("pass the addresses of etcd with --endpoints".into());
         }
         let etcd = open(&connect).await?;
         let mut cells = CellsClient::new(etcd.clone());
         if connect.call(cells.list(v1::CellListRequest {})).await.is_ok() {
-            return Err("this is a Synod: give the addresses of the etcd with --endpoints".into());
+            return Err(
+                "this is a Synod cluster: pass the addresses of etcd with --endpoints".into()
+            );
         }
         match what {
             TakeoverCommand::Follow(node) => follow(&node, &connect, etcd).await,
@@ -216,8 +218,8 @@ impl EtcdFollower<'_> {
         let mut watch = WatchClient::new(etcd.clone()).max_decoding_message_size(usize::MAX);
         let watching = self.connect.call(watch.watch(asks.chain(tokio_stream::pending())));
         let mut changes = watching.await.map_err(ReplicationError::Lost)?;
-        let mut looks = tokio::time::interval(POLL_INTERVAL);
-        looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
+        poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut behind = Some(self.revision_and_count(etcd).await?.0);
         loop {
             if behind.take_if(|revision| *revision <= self.revision).is_some() {
@@ -229,11 +231,11 @@ impl EtcdFollower<'_> {
                     let response = response.map_err(lost)?;
                     self.apply_events(response.ok_or_else(|| ReplicationError::Lost("etcd ended the watch".into()))?)?;
                 }
-                _ = looks.tick() => {
+                _ = poll_timer.tick() => {
                     if let Some(leases) = self.poll_switch(etcd).await? {
                         return Ok(leases);
                     }
-                    looks.reset();
+                    poll_timer.reset();
                 }
             }
         }
@@ -325,7 +327,10 @@ async fn leases(connect: &ConnectArgs, etcd: &Connection) -> Outcome<Vec<(i64, i
         for response in connect.call(answered).await? {
             let lease = response.map_err(|e| words(&e))?.into_inner();
             if lease.granted_ttl <= 0 {
-                return Err(format!("etcd lists lease {:x} and does not know it", lease.id));
+                return Err(format!(
+                    "etcd lists lease {:x} but returns no details for it",
+                    lease.id
+                ));
             }
             all.push((lease.id, lease.granted_ttl));
         }

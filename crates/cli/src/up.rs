@@ -106,7 +106,7 @@ pub fn run(args: UpArgs) -> Outcome {
 /// Returns why the default S3 ports are not used: one is taken, or the settings override them.
 fn s3_disabled_reason(args: &UpArgs, nodes: &[Node]) -> Option<String> {
     if args.settings.iter().any(|setting| setting.starts_with("--listen-s3-urls")) {
-        return Some("where the settings say".into());
+        return Some("the configured address".into());
     }
     nodes.iter().filter_map(|node| node.s3).find_map(|port| {
         let e = TcpListener::bind(("127.0.0.1", port)).err()?;
@@ -123,7 +123,7 @@ fn keep_free_ports<'a>(
 ) -> String {
     if args.settings.iter().any(|setting| setting.starts_with(flag)) {
         ports.for_each(|port| *port = None);
-        return "where the settings say".into();
+        return "the configured address".into();
     }
     let (mut free, mut taken) = (Vec::new(), Vec::new());
     for slot in ports {
@@ -150,7 +150,7 @@ fn port_offset(args: &UpArgs) -> Outcome<u16> {
         None if is_new => Ok(0),
         None => Ok(kept),
         Some(_) => Err(format!(
-            "{} holds a cluster with --port-offset {kept}: start it so, or begin again with --fresh",
+            "{} holds a cluster with --port-offset {kept}: start it with that offset, or start over with --fresh",
             args.data_dir.display()
         )),
     }
@@ -259,7 +259,7 @@ fn prepare_dirs(args: &UpArgs, nodes: &[Node]) -> Outcome {
     let extra = dir(nodes.len(), &args.data_dir);
     if extra.join("member.json").exists() {
         return Err(format!(
-            "{} holds a cluster of more nodes than {}: start it with as many, or begin again with \
+            "{} holds a cluster of more nodes than {}: start it with the same number, or start over with \
              --fresh",
             args.data_dir.display(),
             nodes.len()
@@ -268,14 +268,14 @@ fn prepare_dirs(args: &UpArgs, nodes: &[Node]) -> Outcome {
     let made = nodes.iter().filter(|n| n.dir.join("member.json").exists()).count();
     if made > 0 && made < nodes.len() && !nodes[made..].iter().all(|n| n.dir.exists()) {
         return Err(format!(
-            "{} holds a cluster of {made} nodes: start it with --nodes {made}, or begin again with \
+            "{} holds a cluster of {made} nodes: start it with --nodes {made}, or start over with \
              --fresh",
             args.data_dir.display(),
         ));
     }
     for node in nodes {
         std::fs::create_dir_all(&node.dir)
-            .map_err(|e| format!("cannot make {}: {e}", node.dir.display()))?;
+            .map_err(|e| format!("cannot create {}: {e}", node.dir.display()))?;
     }
     Ok(())
 }
@@ -424,7 +424,7 @@ async fn supervise(
             print_line(&restart_hint(&proxy_args(args, ports, nodes)));
         }
         if reported.iter().all(|t| *t) {
-            return Err("all nodes have ended; their logs say why".into());
+            return Err("all nodes have exited; see their logs".into());
         }
         tokio::select! {
             _ = interrupt.recv() => break,
@@ -527,16 +527,17 @@ fn print_banner(
     };
     let up = children.iter_mut().filter_map(|child| child.try_wait().ok()).filter(Option::is_none);
     let (up, after) = (up.count(), after.as_secs_f64());
-    match up == nodes.len() {
-        true => print_line(&format!("{up} nodes are up after {after:.1} s")),
-        false => print_line(&format!("{up} of {} nodes are up after {after:.1} s", nodes.len())),
+    if up == nodes.len() {
+        print_line(&format!("{up} nodes are up after {after:.1} s"))
+    } else {
+        print_line(&format!("{up} of {} nodes are up after {after:.1} s", nodes.len()))
     }
     print_line(&format!("  etcd clients  {}", list(|n| n.client)));
     print_line(&format!("  http          {}  (/metrics, /health)", list(|n| n.http)));
     print_line(&format!("  console       http://127.0.0.1:{}/console", nodes[0].client));
     match proxy_plan {
         ProxyPlan::Enabled(ProxyPorts { listen, pages, dns }) => {
-            let pages = pages.iter().map(|at| format!("  (what it does: http://{at}/)"));
+            let pages = pages.iter().map(|at| format!("  (status page: http://{at}/)"));
             let dns = dns.iter().map(|at| format!("  (DNS: {at})"));
             let more: String = pages.chain(dns).collect();
             print_line(&format!("  services      http://{listen}/NAME/{more}"));
@@ -565,7 +566,7 @@ fn print_banner(
     for (i, hint) in hints.iter().enumerate() {
         print_line(&format!("{}{hint}", if i == 0 { "try   " } else { "      " }));
     }
-    print_line("Ctrl-C stops them; the data stay.");
+    print_line("Ctrl-C stops them; the data is kept.");
 }
 
 /// Prints a line, ignoring errors so that the nodes survive a closed stdout.
@@ -578,18 +579,20 @@ fn this_program() -> String {
     let Ok(program) = std::env::current_exe() else { return "synod".into() };
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).map(|dir| dir.join("synod")).find(|p| p.exists());
-    match found.and_then(|found| found.canonicalize().ok()) == program.canonicalize().ok() {
-        true => "synod".into(),
-        false => shell_quote(&program.display().to_string()),
+    if found.and_then(|found| found.canonicalize().ok()) == program.canonicalize().ok() {
+        "synod".into()
+    } else {
+        shell_quote(&program.display().to_string())
     }
 }
 
 /// Quotes a string as one shell word.
 pub(crate) fn shell_quote(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
-    match !word.is_empty() && word.chars().all(plain) {
-        true => word.into(),
-        false => format!("'{}'", word.replace('\'', "'\\''")),
+    if !word.is_empty() && word.chars().all(plain) {
+        word.into()
+    } else {
+        format!("'{}'", word.replace('\'', "'\\''"))
     }
 }
 

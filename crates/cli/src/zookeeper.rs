@@ -103,7 +103,7 @@ impl SourceSession {
         let (_version, timeout) =
             (welcome.int().map_err(malformed)?, welcome.int().map_err(malformed)?);
         if timeout <= 0 {
-            return Err(format!("{address} gives no session"));
+            return Err(format!("{address} refused to open a session"));
         }
         for pair in auth {
             source.send_request(AUTH, |out| {
@@ -111,7 +111,7 @@ impl SourceSession {
                 out.string(b"digest");
                 out.string(pair.as_bytes());
             })?;
-            source.read_response()?.map_err(|_| format!("{address} does not take --auth"))?;
+            source.read_response()?.map_err(|_| format!("{address} rejected --auth"))?;
         }
         Ok(source)
     }
@@ -155,7 +155,9 @@ impl SourceSession {
         let responses = [self.read_response()?, self.read_response()?, self.read_response()?];
         let shown = String::from_utf8_lossy(path);
         let closed = || {
-            format!("{shown}: its ACL hides it: add --auth NAME:PASSWORD of whoever may change it")
+            format!(
+                "{shown}: its ACL hides it: add --auth NAME:PASSWORD of a user who may administer it"
+            )
         };
         let [Ok(mut data), Ok(mut about), Ok(mut names)] = responses else {
             let errors: Vec<i32> = responses.into_iter().filter_map(Result::err).collect();

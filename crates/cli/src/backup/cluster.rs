@@ -48,7 +48,7 @@ async fn request_state(endpoint: &str) -> Outcome<Result<Incoming, (u16, String)
     }
     let request = request.body(Empty::<Bytes>::new()).map_err(|e| e.to_string())?;
     let response = sender.send_request(request).await;
-    let response = response.map_err(|e| format!("it does not speak HTTP as expected: {e}"))?;
+    let response = response.map_err(|e| format!("invalid HTTP response: {e}"))?;
     let status = response.status().as_u16();
     if status == 200 {
         return Ok(Ok(response.into_body()));

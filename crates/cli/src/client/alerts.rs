@@ -199,10 +199,11 @@ mod tests {
             alert("pending", "critical", "C"),
             alert("firing", "page", "D"),
         ];
-        let told = sorted_rows(&all);
-        let names: Vec<_> = told.iter().filter_map(|(l, _)| l.split_whitespace().nth(2)).collect();
+        let sorted = sorted_rows(&all);
+        let names: Vec<_> =
+            sorted.iter().filter_map(|(l, _)| l.split_whitespace().nth(2)).collect();
         assert_eq!(names, ["D", "C", "B", "A", "A"]);
-        let advice: Vec<_> = told.iter().map(|(_, advice)| &**advice).collect();
+        let advice: Vec<_> = sorted.iter().map(|(_, advice)| &**advice).collect();
         assert_eq!(advice, ["Look at D.", "Look at C.", "Look at B.", "", "Look at A."]);
     }
 }

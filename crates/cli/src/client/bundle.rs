@@ -162,7 +162,9 @@ pub(super) async fn write(connect: &ConnectArgs, file: &Path) -> Outcome {
         view.nodes.len()
     ));
     for name in silent {
-        note(&format!("{name} did not answer: what the others know of it is in the file"));
+        note(&format!(
+            "{name} did not respond; the file has only what the other nodes report about it"
+        ));
     }
     Ok(())
 }
@@ -185,9 +187,9 @@ mod tests {
     fn support_bundle_excludes_user_data() {
         let node = json!({"name": "n1", "url": "http://10.0.0.1:2379", "signals":
             {"term": 3, "before": "killed: secret", "peers": [{"id": "a", "silence_ms": 1, "x": "y"}]}});
-        let told =
+        let expected =
             json!({"name": "n1", "signals": {"term": 3, "peers": [{"id": "a", "silence_ms": 1}]}});
-        assert_eq!(redact(&node), told);
+        assert_eq!(redact(&node), expected);
         let page = "# HELP a b\na 1\nb{le=\"1\",grpc_code=\"OK\"} 2\nc{service=\"secret\"} 3\n\
                     d{le=\"1\",x=\"a\",le=\"b\"} 4\n";
         assert_eq!(safe_samples(page), ["a 1", "b{le=\"1\",grpc_code=\"OK\"} 2"]);

@@ -75,7 +75,7 @@ impl CellArgs {
                 print(c, made.cell.as_slice());
             }
             CellCommand::Change { quota_bytes: None, port_offset: None, .. } => {
-                return Err("say what is to change: --quota-bytes or --port-offset".into());
+                return Err("nothing to change: pass --quota-bytes or --port-offset".into());
             }
             CellCommand::Change { name, quota_bytes, port_offset } => {
                 let request = v1::CellChangeRequest { name, quota_bytes, port_offset };

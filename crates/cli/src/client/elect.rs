@@ -62,7 +62,9 @@ impl ElectArgs {
             return Err("a candidate's value must not be empty".into());
         }
         if self.checks.check.iter().any(|c| matches!(c, Check::Ttl(_))) {
-            return Err("a check of kind ttl is for services: a candidate cannot report".into());
+            return Err(
+                "ttl checks are only supported for services, not for election candidates".into()
+            );
         }
         let mut signals = Signals::listen()?;
         let Some(mut session) = open(&self.connect, &client, &self.session).await? else {
@@ -85,7 +87,7 @@ impl ElectArgs {
                 Err(CandidacyError::Other(reason)) => return Err(reason),
                 // The candidate was not the leader, so it can campaign again.
                 Err(CandidacyError::SessionOver) => {
-                    print::note("the session ended while waiting: another begins");
+                    print::note("the session ended while waiting; opening a new one");
                     session = reopen_session(&client, &self.session, &mut signals).await?;
                 }
             }
@@ -95,7 +97,7 @@ impl ElectArgs {
     async fn run_on_etcd(self, value: String) -> Outcome {
         if self.priority != 0 || self.preempt || !self.checks.check.is_empty() {
             return Err(
-                "this server has only etcd's elections: neither --priority, --preempt nor --check"
+                "this server has only etcd's elections, which do not support --priority, --preempt or --check"
                     .into(),
             );
         }
@@ -167,25 +169,25 @@ impl ElectArgs {
             ],
             message: sequencer,
         };
-        let doubt = async {
+        let leadership_lost = async {
             tokio::select! {
                 reason = wait_for_jeopardy(session, "lead") => reason,
                 () = client.lost(leadership.sequencer()) => {
-                    "the office was taken from it, others may lead".to_owned()
+                    "leadership was revoked, others may lead".to_owned()
                 }
             }
         };
         let leave = async {
             tokio::select! {
-                reason = monitor.wait_unhealthy() => format!("it is failing: {reason}"),
+                reason = monitor.wait_unhealthy() => format!("its health check is failing: {reason}"),
                 stop = leadership.must_stop(session.kill_margin()) => match stop {
-                    Stop::Outranked(by) => format!("{by} has a greater priority"),
-                    // The `doubt` future handles these cases by killing the command.
+                    Stop::Outranked(by) => format!("{by} has a higher priority"),
+                    // The `leadership_lost` future handles these cases by killing the command.
                     Stop::Deadline | Stop::Deposed => std::future::pending().await,
                 },
             }
         };
-        run_until(&self.command, &holding, Some(session), signals, doubt, leave).await
+        run_until(&self.command, &holding, Some(session), signals, leadership_lost, leave).await
     }
 }
 
@@ -283,6 +285,6 @@ async fn resign_if_safe(leadership: Leadership<'_>, session: &Session) {
         Ok(Ok(())) => {}
         Ok(Err(Error::Stale(_))) => {}
         Ok(Err(e)) => print::note(&format!("resigning: {e}")),
-        Err(_) => print::note("it could not resign: the office ends with the session"),
+        Err(_) => print::note("cannot resign; leadership ends when the session expires"),
     }
 }

@@ -56,7 +56,7 @@ impl EndpointArgs {
             endpoints.into_iter().map(|e| tokio::spawn(probe(e, timeout))).collect();
         let mut results = Vec::new();
         for result in probes {
-            results.push(result.await.map_err(|e| format!("asking an endpoint failed: {e}"))?);
+            results.push(result.await.map_err(|e| format!("cannot query an endpoint: {e}"))?);
         }
         if self.connect.is_json() {
             results.iter().for_each(|result| println!("{}", result.json()));
@@ -66,7 +66,7 @@ impl EndpointArgs {
         }
         match results.iter().filter(|result| result.error.is_some()).count() {
             0 => Ok(()),
-            failed => Err(format!("{failed} of {} endpoints do not serve", results.len())),
+            failed => Err(format!("{failed} of {} endpoints are not serving", results.len())),
         }
     }
 }

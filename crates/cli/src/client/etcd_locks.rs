@@ -41,9 +41,9 @@ impl EtcdSession {
                 let sent_at = tokio::time::Instant::now();
                 let left = Duration::from_secs(ttl as u64).saturating_sub(since.elapsed());
                 match tokio::time::timeout(left, keep_alive(&mut client, id)).await {
-                    Ok(Ok(_)) => since = sent_at,
+                    Ok(Ok(Some(_))) => since = sent_at,
+                    Ok(Ok(None)) => return format!("lease {id:x} is gone"),
                     Ok(Err(e)) if since.elapsed() >= Duration::from_secs(ttl as u64) => return e,
-                    Ok(Err(e)) if e.contains("is gone") => return e,
                     Ok(Err(_)) => {}
                     Err(_) => return format!("lease {id:x} could not be kept alive in time"),
                 }
@@ -94,8 +94,8 @@ impl EtcdSession {
             Ok(key) => {
                 let environment = vec![("SYNOD_LOCK_KEY", key.clone())];
                 let holding = HeldResource { environment, message: key };
-                let doubt = async { (&mut self.renew_task).await.unwrap_or_default() };
-                run_held(command, &holding, None, &mut signals, doubt).await
+                let lease_lost = async { (&mut self.renew_task).await.unwrap_or_default() };
+                run_held(command, &holding, None, &mut signals, lease_lost).await
             }
             Err(e) => Err(e),
         };

@@ -113,7 +113,7 @@ impl FileArgs {
             false => self.execute().await,
             true => tokio::time::timeout(within, self.execute()).await.unwrap_or_else(|_| {
                 let seconds = within.as_secs();
-                Err(format!("no answer within {seconds} s; has the cluster a quorum?"))
+                Err(format!("no answer within {seconds} s; does the cluster have a quorum?"))
             }),
         }
     }
@@ -187,7 +187,7 @@ impl FileArgs {
                 // Add a trailing newline if the file has none.
                 if n.contents.ends_with(b"\n") { Ok(()) } else { out.write_all(b"\n") }
             });
-            done.map_err(|e| format!("cannot print it: {e}"))?;
+            done.map_err(|e| format!("cannot write to standard output: {e}"))?;
         }
         Ok(())
     }

@@ -110,9 +110,10 @@ impl ListArgs {
             (request.key, request.range_end) = (key.into(), range_end.into());
             let response = self.connect.call(client.range(request.clone())).await?;
             for kv in &response.kvs {
-                match self.connect.is_json() {
-                    true => println!("{}", kv_json(kv)),
-                    false => println!("{}", display_bytes(&kv.key)),
+                if self.connect.is_json() {
+                    println!("{}", kv_json(kv))
+                } else {
+                    println!("{}", display_bytes(&kv.key))
                 }
             }
             if self.limit > 0 {
@@ -251,7 +252,7 @@ impl WatchArgs {
                 Err(WatchError::Fatal(reason)) => return Err(reason),
                 // The member may be down: resume on another, after the last printed event.
                 Err(WatchError::Lost(reason)) => {
-                    eprintln!("{reason}; going on from revision {next}")
+                    eprintln!("{reason}; resuming from revision {next}")
                 }
             }
             tokio::time::sleep(RESUME_DELAY).await;
@@ -282,7 +283,7 @@ impl WatchArgs {
         while let Some(response) = responses.message().await.map_err(WatchError::from_status)? {
             if response.canceled {
                 return Err(WatchError::Fatal(match response.compact_revision {
-                    0 => format!("the watch was ended: {}", response.cancel_reason),
+                    0 => format!("the watch was canceled: {}", response.cancel_reason),
                     r => format!("revisions up to {r} were compacted: watch from {r} on"),
                 }));
             }
@@ -306,7 +307,7 @@ impl WatchArgs {
     fn print_hint(&self) {
         if std::io::stderr().is_terminal() {
             let key = &self.key;
-            note(&format!("waiting for changes of {key}; --from 1 shows those that there were"));
+            note(&format!("waiting for changes of {key}; --from 1 also shows past changes"));
         }
     }
 

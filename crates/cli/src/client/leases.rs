@@ -11,9 +11,9 @@ use synod_supervisor::{print, words};
 
 pub(crate) fn parse_id(text: &str) -> Outcome<i64> {
     let digits = text.trim_start_matches("0x");
-    u64::from_str_radix(digits, 16)
-        .map(|id| id as i64)
-        .map_err(|_| format!("{text:?} is no ID as `lease list` and `session list` print them"))
+    u64::from_str_radix(digits, 16).map(|id| id as i64).map_err(|_| {
+        format!("{text:?} is not a valid ID: copy one from `lease list` or `session list`")
+    })
 }
 
 /// Arguments of `synod lease`.
@@ -81,9 +81,11 @@ impl LeaseArgs {
             LeaseCommand::KeepAlive { id, once } => {
                 let id = parse_id(&id)?;
                 loop {
-                    let once_more = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
-                    let once_more = cell.wrap_request(c, &channel, once_more).await?;
-                    let ttl = renew(&mut client, id, once_more).await?;
+                    let keep_alive_request = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
+                    let keep_alive_request =
+                        cell.wrap_request(c, &channel, keep_alive_request).await?;
+                    let ttl = renew(&mut client, keep_alive_request).await?;
+                    let ttl = ttl.ok_or_else(|| format!("lease {id:x} is gone"))?;
                     print_lease(c, id, ttl);
                     if once {
                         break;
@@ -133,20 +135,20 @@ fn print_lease(c: &ConnectArgs, id: i64, ttl: i64) {
     }
 }
 
-pub(crate) async fn keep_alive(client: &mut LeaseClient<Connection>, id: i64) -> Outcome<i64> {
+/// Renews a lease, and returns its TTL, or `None` if it has expired.
+pub(crate) async fn keep_alive(
+    client: &mut LeaseClient<Connection>,
+    id: i64,
+) -> Outcome<Option<i64>> {
     let once = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
-    renew(client, id, tonic::Request::new(once)).await
+    renew(client, tonic::Request::new(once)).await
 }
 
 async fn renew(
     client: &mut LeaseClient<Connection>,
-    id: i64,
     request: tonic::Request<tokio_stream::Once<pb::LeaseKeepAliveRequest>>,
-) -> Outcome<i64> {
+) -> Outcome<Option<i64>> {
     let mut responses = client.lease_keep_alive(request).await.map_err(|e| words(&e))?.into_inner();
     let response = responses.message().await.map_err(|e| words(&e))?;
-    match response.map_or(0, |a| a.ttl) {
-        0 => Err(format!("lease {id:x} is gone")),
-        ttl => Ok(ttl),
-    }
+    Ok(response.map(|response| response.ttl).filter(|ttl| *ttl != 0))
 }

@@ -140,7 +140,7 @@ impl LockArgs {
                 }
                 // Only the queue position was lost, so queue again with a new session.
                 Err(AcquireError::Failed(Error::SessionOver)) if !self.try_only => {
-                    print::note("the session ended while waiting: another begins");
+                    print::note("the session ended while waiting; opening a new one");
                     let reopen = reopen_session(&client, &self.session, &mut signals);
                     session = tokio::select! {
                         session = reopen => session?,
@@ -184,7 +184,7 @@ impl LockArgs {
     async fn run_on_etcd(self) -> Outcome {
         if self.shared || self.try_only || self.wait.flatten().is_some() {
             return Err(
-                "this server has only etcd's lock: neither --shared, --try nor --wait".into()
+                "this server has only etcd's lock, which does not support --shared, --try or --wait".into()
             );
         }
         eprintln!("synod: this server has only etcd's lock: there is no fencing token");
@@ -216,8 +216,8 @@ async fn warn_if_blocked(client: &Client, name: &str) -> Infallible {
         && let Some(key) = seen.holders.iter().find(|h| h.session == 0).map(|h| show(&h.key))
     {
         print::note(&format!(
-            "waiting for lock {name:?}: key {key:?} is in the way, and no session ends it \
-             (`synod del {key}` does)"
+            "waiting for lock {name:?}: key {key:?} blocks it, and belongs to no session \
+             (`synod del {key}` removes it)"
         ));
     }
     std::future::pending().await
@@ -263,7 +263,7 @@ pub(crate) async fn open(
         Ok(Err(Error::Refused(status))) if status.code() == Code::Unimplemented => Ok(None),
         Ok(Err(e)) => Err(e.to_string()),
         Err(_) => {
-            Err(format!("no session within {} s; has the cluster a quorum?", connect.timeout))
+            Err(format!("no session within {} s; does the cluster have a quorum?", connect.timeout))
         }
     }
 }
@@ -286,13 +286,13 @@ async fn hold(
         ],
         message: lock.sequencer().to_string(),
     };
-    let doubt = async {
+    let lock_lost = async {
         tokio::select! {
             reason = wait_for_jeopardy(&session, "have the lock") => reason,
-            () = lock.lost() => "the lock was taken from it, others may have it".to_owned(),
+            () = lock.lost() => "the lock was revoked, others may have it".to_owned(),
         }
     };
-    let ended = run_held(command, &holding, Some(&session), signals, doubt).await;
+    let ended = run_held(command, &holding, Some(&session), signals, lock_lost).await;
     // Skip the release if the session is in doubt.
     if is_session_safe(&session) {
         let back = async {
@@ -306,7 +306,7 @@ async fn hold(
             Ok(Ok(())) => {}
             Ok(Err(e)) => print::note(&format!("giving {name} back: {e}")),
             Err(_) => {
-                print::note(&format!("{name} could not be given back: it ends with its session"))
+                print::note(&format!("{name} could not be released; it expires with its session"))
             }
         }
     }
@@ -344,7 +344,9 @@ pub(crate) async fn with_timeout<T>(
             Err("this server has no sessions: it is not Synod".into())
         }
         Ok(Err(e)) => Err(e.to_string()),
-        Err(_) => Err(format!("no answer within {} s; has the cluster a quorum?", connect.timeout)),
+        Err(_) => {
+            Err(format!("no answer within {} s; does the cluster have a quorum?", connect.timeout))
+        }
     }
 }
 
@@ -371,9 +373,10 @@ async fn describe(connect: &ConnectArgs, client: &Client, name: &str) -> Outcome
         return Ok(());
     }
     let line = |role: &str, p: &v1::LockParty, since: u64| {
-        let owner = match p.owner.is_empty() {
-            true => "(an etcd client)".to_owned(),
-            false => show(p.owner.as_bytes()),
+        let owner = if p.owner.is_empty() {
+            "(an etcd client)".to_owned()
+        } else {
+            show(p.owner.as_bytes())
         };
         let ago = match since {
             0 => "-".into(),

@@ -61,7 +61,7 @@ enum MemberCommand {
 /// Validates a peer URL. The member's name is set later, when it starts.
 fn parse_peer_url(text: &str) -> Result<String, String> {
     let is_one = text.starts_with("http://") || text.starts_with("https://");
-    let reason = "an address for peers is expected, such as http://10.0.0.4:2380";
+    let reason = "expected a peer URL, such as http://10.0.0.4:2380";
     if is_one { Ok(text.to_owned()) } else { Err(reason.into()) }
 }
 
@@ -111,7 +111,7 @@ impl MemberArgs {
                 let added = c.call(client.member_add(request)).await?;
                 print(c, added.member.as_slice());
                 note(&format!(
-                    "start it with {}, and the other settings as the members have them",
+                    "start it with {}, and otherwise the same settings as the other members",
                     join_flags(&added.members, &peer_url)
                 ));
             }
@@ -148,8 +148,8 @@ async fn transfer_leadership(c: &ConnectArgs, members: &[pb::Member], wanted: &s
         return Ok(());
     }
     let known = members.iter().find(|member| member.id == leader);
-    let known = known.ok_or("no member leads: see synod explain")?;
-    let mut reason = format!("{}, which leads, has said no address", known.name);
+    let known = known.ok_or("the cluster has no leader: see `synod explain`")?;
+    let mut reason = format!("the leader {} has not advertised a client address", known.name);
     for url in &known.client_ur_ls {
         let mut server = MaintenanceClient::new(endpoint(url)?);
         let request = pb::MoveLeaderRequest { target_id: target };

@@ -269,20 +269,20 @@ async fn probe_endpoint(
     address: String,
     channel: Connection,
     timeout: Duration,
-    alone: bool,
+    is_only_endpoint: bool,
 ) -> Outcome<(Connection, bool)> {
     // Dial separately, because the gRPC transport's errors have no detail.
     let dialled = tokio::time::timeout(DIAL_TIMEOUT, access::access().dial(&address, "h2")).await;
     let dialled = dialled.map_err(|_| format!("{address}: no answer within {DIAL_TIMEOUT:?}"))?;
     let stream = dialled.map_err(|e| match e.kind() {
-        std::io::ErrorKind::InvalidInput => format!("{address} has no port: say HOST:PORT"),
+        std::io::ErrorKind::InvalidInput => format!("{address} has no port: expected HOST:PORT"),
         _ => format!("{address}: {e}"),
     })?;
     // A stalled server sends nothing; the user's timeout applies to it.
     if tokio::time::timeout(DIAL_TIMEOUT, speaks_http2(stream)).await == Ok(false) {
         return Err(format!("{address}: {NO_GRPC}"));
     }
-    if alone {
+    if is_only_endpoint {
         return Ok((channel, true));
     }
     let mut server = MaintenanceClient::new(channel.clone());
@@ -315,12 +315,12 @@ impl ConnectArgs {
         let mut failed = Vec::new();
         let (mut asked, mut second_best) = (JoinSet::new(), None);
         let mut others = self.endpoints.iter();
-        let alone = self.endpoints.len() == 1;
+        let is_only_endpoint = self.endpoints.len() == 1;
         loop {
             let next = others.next();
             if let Some(address) = next {
                 let (timeout, endpoint) = (Duration::from_secs(self.timeout), endpoint(address)?);
-                asked.spawn(probe_endpoint(address.clone(), endpoint, timeout, alone));
+                asked.spawn(probe_endpoint(address.clone(), endpoint, timeout, is_only_endpoint));
             }
             tokio::select! {
                 done = asked.join_next() => match done {
@@ -349,7 +349,7 @@ impl ConnectArgs {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(words(&status)),
             Err(_) => {
-                Err(format!("no answer within {} s; has the cluster a quorum?", self.timeout))
+                Err(format!("no answer within {} s; does the cluster have a quorum?", self.timeout))
             }
         }
     }
@@ -394,7 +394,7 @@ impl CellFlag {
             let all: Vec<&str> = cells.iter().map(|cell| &cell.name[..]).collect();
             return Err(format!("there is no cell {name:?}: there are {}", all.join(", ")));
         }
-        let name = name.parse().map_err(|_| format!("{name:?} is no name of a cell"))?;
+        let name = name.parse().map_err(|_| format!("{name:?} is not a valid cell name"))?;
         request.metadata_mut().insert(synod_kv_twophase::CELL_HEADER, name);
         Ok(request)
     }

@@ -54,9 +54,9 @@ pub(crate) fn rejection_message(status: u16, body: &str, permission_key: &str) -
     let body = body.trim_end();
     match status {
         401 | 403 => Some(format!(
-            "the cluster refuses: {body}; ask as a user who may read {permission_key} (--user, --cert or --cluster-file)"
+            "the cluster refused the request: {body}; connect as a user who may read {permission_key} (--user, --cert or --cluster-file)"
         )),
-        429 => Some(format!("the cluster refuses: {body}")),
+        429 => Some(format!("the cluster refused the request: {body}")),
         _ => None,
     }
 }

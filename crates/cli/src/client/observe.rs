@@ -24,7 +24,7 @@ pub(crate) async fn follow(
     once: bool,
 ) -> Outcome {
     let mut observer = client.observe(name);
-    let (mut told, mut reached) = (None, false);
+    let (mut last_leader, mut reached) = (None, false);
     loop {
         let within = Duration::from_secs(connect.timeout);
         let next = observer.next();
@@ -40,10 +40,10 @@ pub(crate) async fn follow(
                 reached = true;
                 if connect.is_json() {
                     println!("{}", json(&observation));
-                } else if told.as_ref() != Some(&observation.leader) {
+                } else if last_leader.as_ref() != Some(&observation.leader) {
                     print_leader(name, observation.leader.as_ref());
                 }
-                told = Some(observation.leader);
+                last_leader = Some(observation.leader);
             }
             Err(Error::Refused(s)) if s.code() == Code::Unimplemented => {
                 return follow_on_etcd(connect, name, once).await;

@@ -24,9 +24,10 @@ pub(super) fn read(user: &str) -> Outcome<String> {
             typed?
         }
     };
-    match password.is_empty() {
-        true => Err("the password is empty: give one, or add the user with --no-password".into()),
-        false => Ok(password),
+    if password.is_empty() {
+        Err("the password is empty: give one, or add the user with --no-password".into())
+    } else {
+        Ok(password)
     }
 }
 
@@ -43,9 +44,10 @@ fn prompt_twice(user: &str, interrupt: u8) -> Outcome<String> {
         }
     };
     let first = prompt(&format!("password of {user}"))?;
-    match prompt("once more")? == first {
-        true => Ok(first),
-        false => Err("the two passwords differ; nothing was changed".into()),
+    if prompt("once more")? == first {
+        Ok(first)
+    } else {
+        Err("the two passwords differ; nothing was changed".into())
     }
 }
 

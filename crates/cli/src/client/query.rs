@@ -44,7 +44,7 @@ pub struct TargetsArgs {
 fn parse_seconds(text: &str) -> Result<f64, String> {
     let ms = synod_promql::parse_duration(text).filter(|ms| *ms > 0);
     ms.map(|ms| ms as f64 / 1_000.0)
-        .ok_or_else(|| format!("{text:?} is no duration such as 15s or 1h30m"))
+        .ok_or_else(|| format!("{text:?} is not a duration such as 15s or 1h30m"))
 }
 
 /// Returns `data` from the first endpoint that responds, and prints any warnings.

@@ -66,9 +66,7 @@ impl RouteCommand {
             RouteCommand::Remove { place: route } => {
                 let key = route_key(route)?;
                 if client.get(&key).await.map_err(to_message)?.is_none() {
-                    return Err(format!(
-                        "there is no route for {route}; `synod route list` has all"
-                    ));
+                    return Err(format!("there is no route for {route}; see `synod route list`"));
                 }
                 let delete = vec![synod_client::Change::Delete(key)];
                 client.write_if(Vec::new(), delete, None).await.map_err(to_message)?;
@@ -117,7 +115,7 @@ fn print(connect: &ConnectArgs, routes: &[(bytes::Bytes, bytes::Bytes)]) {
         let (service, how) = match goal {
             None => (String::new(), "cannot be read: set it again".to_owned()),
             Some(goal) if goal.strip && !path.is_empty() => {
-                (goal.service.clone(), format!("the instance sees the path behind {path}"))
+                (goal.service.clone(), format!("the prefix {path} is stripped"))
             }
             Some(goal) => (goal.service.clone(), String::new()),
         };

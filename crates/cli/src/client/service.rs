@@ -206,9 +206,11 @@ async fn call_or_exit<T>(
 ) -> Outcome<T> {
     let reason = match tokio::time::timeout(timeout, call).await {
         Ok(Err(e @ Error::Unavailable(_))) => e.to_string(),
-        Err(_) => format!("no answer within {} s; has the cluster a quorum?", timeout.as_secs()),
+        Err(_) => {
+            format!("no answer within {} s; does the cluster have a quorum?", timeout.as_secs())
+        }
         Ok(Err(Error::Refused(s))) if s.code() == Code::Unimplemented => {
-            return Err("this server knows no services: it is not Synod".into());
+            return Err("this server has no service registry: it is not Synod".into());
         }
         Ok(done) => return done.map_err(|e| e.to_string()),
     };

@@ -51,7 +51,7 @@ pub(super) fn lines<const N: usize>(
 pub(super) fn wrap(text: &str, width: usize, indent: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
     for word in text.split(' ') {
-        let line = lines.last_mut().expect("there is always one");
+        let line = lines.last_mut().expect("lines starts with one element");
         if line.trim().is_empty() || line.chars().count() + 1 + word.chars().count() <= width {
             if !line.trim().is_empty() {
                 line.push(' ');

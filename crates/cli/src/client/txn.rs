@@ -77,7 +77,7 @@ pub(super) async fn explain(c: &ConnectArgs, id: &str) -> Outcome {
     if own.is_empty() && (id.len() != ID_DIGITS || !id.bytes().all(|b| b.is_ascii_hexdigit())) {
         let id = display_inline(id.as_bytes());
         return Err(format!(
-            "{id} is no id of a transaction: `synod txn list` has those that wait"
+            "{id} is not a transaction ID: `synod txn list` shows the pending ones"
         ));
     }
     if c.is_json() {
@@ -123,11 +123,11 @@ impl TxnArgs {
             }
         }
         match is_empty(&request) {
-            true => Err(
-                "this transaction would do nothing: say what by --if, --then and --else, or give \
+            true => {
+                Err("this transaction would do nothing: pass --if, --then and --else, or give \
                          the text of etcdctl's txn on standard input"
-                    .into(),
-            ),
+                    .into())
+            }
             false => Ok(request),
         }
     }

@@ -95,7 +95,7 @@ pub(super) fn parse_txn(text: &str) -> Outcome<pb::TxnRequest> {
     let success = section("operations if all comparisons hold")?;
     let failure = section("operations otherwise")?;
     if let Some(more) = lines.find(|line| !line.is_empty()) {
-        return Err(format!("{more:?} stands behind the blank line that ends the transaction"));
+        return Err(format!("{more:?} follows the blank line that ends the transaction"));
     }
     let operations =
         |lines: Vec<&str>| lines.into_iter().map(parse_operation).collect::<Outcome<_>>();
@@ -108,7 +108,7 @@ pub(super) fn parse_txn(text: &str) -> Outcome<pb::TxnRequest> {
 
 /// Parses a comparison such as `mod("KEY") > "7"`.
 fn parse_comparison(line: &str) -> Outcome<pb::Compare> {
-    let bad = || format!("{line:?} is no comparison such as mod(\"KEY\") = \"0\"");
+    let bad = || format!("{line:?} is not a comparison such as mod(\"KEY\") = \"0\"");
     let (target, rest) = line.split_once('(').ok_or_else(bad)?;
     let (key, rest) = parse_quoted(rest).ok_or_else(bad)?;
     let rest = rest.trim_start().strip_prefix(')').ok_or_else(bad)?;
@@ -147,7 +147,7 @@ fn parse_operation(line: &str) -> Outcome<pb::RequestOp> {
     let parsed = OperationLine::try_parse_from(split_args(line)?).map_err(|e| {
         let reason = e.to_string();
         let reason = reason.lines().next().unwrap_or_default().trim_start_matches("error: ");
-        format!("{line:?} is no operation of a transaction: {reason}")
+        format!("{line:?} is not a valid transaction operation: {reason}")
     })?;
     let request = match parsed {
         OperationLine::Put { key, value, lease, ignore_value, ignore_lease } => {
@@ -161,7 +161,7 @@ fn parse_operation(line: &str) -> Outcome<pb::RequestOp> {
             })
         }
         OperationLine::Get { keys, limit, rev, keys_only, order, sort_by } => {
-            let no = |what: &str| format!("{line:?}: {what:?} is no order");
+            let no = |what: &str| format!("{line:?}: {what:?} is not a sort order");
             let order = match &*order.to_ascii_uppercase() {
                 // `--sort-by` alone implies ascending order.
                 "" if !sort_by.is_empty() => SortOrder::Ascend,
@@ -203,7 +203,7 @@ fn parse_operation(line: &str) -> Outcome<pb::RequestOp> {
 fn split_args(line: &str) -> Outcome<Vec<OsString>> {
     let (mut words, mut rest) = (Vec::new(), line.trim());
     while let Some(first) = rest.chars().next() {
-        let open = || format!("{line:?}: a quote is not closed, or has an escape that is unknown");
+        let open = || format!("{line:?}: unclosed quote or unknown escape sequence");
         let (word, left) = match first {
             '\'' => {
                 let (word, left) = rest[1..].split_once('\'').ok_or_else(open)?;
@@ -320,14 +320,14 @@ mod tests {
             ("", "ends within the comparisons"),
             ("mod(\"k\") = \"0\"\n\nput k v\n", "ends within the operations if"),
             ("\nput k v\n\nput k w", "ends within the operations otherwise"),
-            ("mod(k) = \"0\"\n\n\n\n", "is no comparison"),
-            ("mod(\"k\") >= \"0\"\n\n\n\n", "is no comparison"),
-            ("mod(\"k\") = \"x\"\n\n\n\n", "is no comparison"),
-            ("\nwatch k\n\n\n", "is no operation"),
-            ("\nput k\n\n\n", "is no operation"),
+            ("mod(k) = \"0\"\n\n\n\n", "is not a comparison"),
+            ("mod(\"k\") >= \"0\"\n\n\n\n", "is not a comparison"),
+            ("mod(\"k\") = \"x\"\n\n\n\n", "is not a comparison"),
+            ("\nwatch k\n\n\n", "is not a valid transaction operation"),
+            ("\nput k\n\n\n", "is not a valid transaction operation"),
             ("\nget k --colour\n\n\n", "--colour"),
-            ("\nput k 'v\n\n\n", "a quote is not closed"),
-            ("\nput k v\n\n\n\nput k w\n", "stands behind the blank line"),
+            ("\nput k 'v\n\n\n", "unclosed quote"),
+            ("\nput k v\n\n\n\nput k w\n", "follows the blank line"),
         ] {
             let refused = parse_txn(text).expect_err(text);
             assert!(refused.contains(says), "{text:?}: {refused}");

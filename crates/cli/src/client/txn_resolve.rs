@@ -102,11 +102,11 @@ fn database(name: &str, output: &str) -> Outcome<Database> {
         // A standby lists no prepared transactions, even if the primary has some.
         Some("t") => {
             return Err(format!(
-                "the server that answers for {name} is a standby or recovers: it does not know what is prepared"
+                "the server that answers for {name} is a standby or is in recovery, so it cannot list prepared transactions"
             ));
         }
         _ => {
-            return Err(format!("the database {name} gave no answer that can be read: {output:?}"));
+            return Err(format!("the database {name} sent an unreadable response: {output:?}"));
         }
     }
     let identity = lines.next().unwrap_or_default().to_owned();
@@ -170,11 +170,12 @@ impl ResolveArgs {
                     self.finish_prepared("ROLLBACK", name).await?;
                     "rolled back"
                 }
-                Decision::Foreign => "left alone: it is not known here whose it is",
+                Decision::Foreign => "skipped: its owner is unknown to this cluster",
             };
-            match json {
-                true => println!("{}", json!({"part": name, "state": output})),
-                false => println!("{name}: {output}"),
+            if json {
+                println!("{}", json!({"part": name, "state": output}))
+            } else {
+                println!("{name}: {output}")
             }
         }
         let is_there = |id: &str| {
@@ -188,7 +189,7 @@ impl ResolveArgs {
         } else if let (Some(id), Some(_)) = (gone.first(), identity) {
             return Err(format!(
                 "this is not the database that had the parts of {}: check --postgres and --name. The decision \
-                 for {id} stays",
+                 for {id} is kept",
                 self.name
             ));
         }

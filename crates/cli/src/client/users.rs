@@ -64,9 +64,10 @@ enum UserCommand {
 
 /// Rejects etcdctl's `NAME::PASSWORD_VARIABLE` form, which would put the password in the user name.
 fn without_password(name: &str) -> Result<String, String> {
-    match name.contains(':') {
-        true => Err("give the name alone, and the password on standard input".into()),
-        false => Ok(name.to_owned()),
+    if name.contains(':') {
+        Err("pass only the name, and give the password on standard input".into())
+    } else {
+        Ok(name.to_owned())
     }
 }
 
@@ -260,8 +261,10 @@ impl RoleArgs {
             }
             RoleCommand::RevokePermission { role, keys } => {
                 let perm = keys.permission(PermissionKind::Read);
-                let message =
-                    format!("role {role} no longer has its right on {}", format_key_range(&perm));
+                let message = format!(
+                    "role {role} no longer has its permission on {}",
+                    format_key_range(&perm)
+                );
                 let Permission { key, range_end, .. } = perm;
                 let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
                 print_result(c, c.call(auth.role_revoke_permission(revoke)).await, &message)?;
@@ -340,18 +343,20 @@ fn with_hint(reason: String) -> String {
 
 fn print_result<T>(connect: &ConnectArgs, response: Outcome<T>, message: &str) -> Outcome {
     response.map_err(with_hint)?;
-    match connect.is_json() {
-        true => println!("{}", json!({ "done": message })),
-        false => println!("{}", display_inline(message.as_bytes())),
+    if connect.is_json() {
+        println!("{}", json!({ "done": message }))
+    } else {
+        println!("{}", display_inline(message.as_bytes()))
     }
     Ok(())
 }
 
 fn print_names(connect: &ConnectArgs, kind: &str, all: &[String]) {
     for name in all {
-        match connect.is_json() {
-            true => println!("{}", json!({ kind: name })),
-            false => println!("{}", display_inline(name.as_bytes())),
+        if connect.is_json() {
+            println!("{}", json!({ kind: name }))
+        } else {
+            println!("{}", display_inline(name.as_bytes()))
         }
     }
 }

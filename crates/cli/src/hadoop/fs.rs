@@ -23,22 +23,21 @@ pub fn run(args: &[String]) -> Outcome {
     let has = |names: &[&str]| flags.iter().any(|flag| names.contains(flag));
     let place = |typed: &String| match resolve_path(typed)? {
         path if path.starts_with("s3://") => {
-            Err(format!("{typed}: for buckets use a client of S3, such as `aws s3`"))
+            Err(format!("{typed}: for buckets, use an S3 client such as `aws s3`"))
         }
         path => Ok(FsPath { typed: typed.clone(), path: PathBuf::from(path) }),
     };
     let typed: Vec<FsPath> = rest[flags.len()..].iter().map(place).collect::<Outcome<_>>()?;
     if typed.is_empty() {
-        return Err(format!("hadoop fs {command}: name a path"));
+        return Err(format!("hadoop fs {command}: missing path"));
     }
     match &**command {
         "-ls" | "-lsr" => {
             for_each_path(&typed, true, |p| list(p, has(&["-R"]) || command == "-lsr"))
         }
         "-cat" | "-text" => for_each_path(&typed, true, cat),
-        "-mkdir" => for_each_path(&typed, false, |place| match has(&["-p"]) {
-            true => fs::create_dir_all(&place.path),
-            false => fs::create_dir(&place.path),
+        "-mkdir" => for_each_path(&typed, false, |place| {
+            if has(&["-p"]) { fs::create_dir_all(&place.path) } else { fs::create_dir(&place.path) }
         }),
         "-rm" | "-rmr" => {
             let (all, quiet) = (has(&["-r", "-R"]) || command == "-rmr", has(&["-f"]));
@@ -48,7 +47,7 @@ pub fn run(args: &[String]) -> Outcome {
             }
         }
         "-put" | "-copyFromLocal" | "-get" | "-copyToLocal" => {
-            let (to, from) = typed.split_last().ok_or("name a file and a folder")?;
+            let (to, from) = typed.split_last().ok_or("expected a source and a destination")?;
             if has(&["-f"]) || !to.path.is_file() {
                 return for_each_path(from, true, |place| copy(&place.path, &to.path));
             }
@@ -65,7 +64,7 @@ pub fn run(args: &[String]) -> Outcome {
             let size = size(&place.path)?;
             writeln!(io::stdout(), "{size}  {size}  {}", place.typed)
         }),
-        _ => Err(format!("hadoop fs {command} is not known here: {SUPPORTED}")),
+        _ => Err(format!("hadoop fs {command} is not supported; supported commands: {SUPPORTED}")),
     }
 }
 
@@ -132,10 +131,8 @@ fn list(path: &FsPath, recursive: bool) -> io::Result<()> {
 /// Prints a line like `-rw-r--r--   1 user group       3276 2026-01-13 14:00 /foo/bar`.
 fn print_entry(path: &FsPath) -> io::Result<()> {
     let about = fs::metadata(&path.path)?;
-    let (mode, size) = match about.is_dir() {
-        true => ("drwxr-xr-x   -", 0),
-        false => ("-rw-r--r--   1", about.len()),
-    };
+    let (mode, size) =
+        if about.is_dir() { ("drwxr-xr-x   -", 0) } else { ("-rw-r--r--   1", about.len()) };
     let time = humantime::format_rfc3339_seconds(about.modified()?).to_string().replace('T', " ");
     let time = time.get(..16).unwrap_or_default();
     writeln!(io::stdout(), "{mode} synod synod {size:>10} {time} {}", path.typed)

@@ -115,17 +115,20 @@ pub fn run(args: &[String]) -> Outcome {
 fn parse_args(args: &[String]) -> Result<StreamingArgs, String> {
     let mut parsed = StreamingArgs::default();
     let mut args = args.iter().peekable();
-    args.next().ok_or("hadoop jar: name a jar; any will do, as its streaming is built in")?;
+    args.next()
+        .ok_or("hadoop jar: missing jar name; any name works, because streaming is built in")?;
     while let Some(arg) = args.next() {
         let name = arg.strip_prefix('-').ok_or_else(|| {
-            format!("{arg:?}: a flag is expected here; programs in a jar are not run")
+            format!("{arg:?}: expected a flag; running programs from a jar is not supported")
         })?;
         let name = name.strip_prefix('-').unwrap_or(name);
         let mut value = || args.next().cloned().ok_or_else(|| format!("{arg} has no value"));
         match name {
             "verbose" | "debug" => {}
             "lazyOutput" => {
-                return Err(format!("{arg} is not built: a part without lines is a file, too"));
+                return Err(format!(
+                    "{arg} is not supported: empty parts are written as files too"
+                ));
             }
             "D" | "jobconf" => parsed.set(&value()?)?,
             _ if name.starts_with('D') => parsed.set(&name[1..])?,
@@ -144,11 +147,11 @@ fn parse_args(args: &[String]) -> Result<StreamingArgs, String> {
             }
             "io" => match &*value()? {
                 "text" => {}
-                other => return Err(format!("-io {other} is not built: it is text here")),
+                other => return Err(format!("-io {other} is not supported: only text is")),
             },
             _ => {
                 return Err(format!(
-                    "{arg} is not known here; docs/use/mapreduce.md lists the flags"
+                    "{arg} is not supported; docs/use/mapreduce.md lists the flags"
                 ));
             }
         }
@@ -170,9 +173,9 @@ impl StreamingArgs {
         if let Some((_, same)) = fixed.filter(|(_, same)| !same.iter().any(is_usual)) {
             return Err(match same.first() {
                 Some(default) => {
-                    format!("-D {name}={value:?} is not built: it is {default:?} here")
+                    format!("-D {name}={value:?} is not supported: the value is always {default:?}")
                 }
-                None => format!("-D {name} is not built"),
+                None => format!("-D {name} is not supported"),
             });
         }
         self.settings.insert(name.into(), value.into());
@@ -194,9 +197,10 @@ impl StreamingArgs {
 
     fn number<T: std::str::FromStr>(&self, names: &[&str], default: T) -> Result<T, String> {
         match self.setting(names) {
-            Some(text) => {
-                text.trim().parse().map_err(|_| format!("-D {}: {text:?} is no number", names[0]))
-            }
+            Some(text) => text
+                .trim()
+                .parse()
+                .map_err(|_| format!("-D {}: {text:?} is not a number", names[0])),
             None => Ok(default),
         }
     }
@@ -204,9 +208,10 @@ impl StreamingArgs {
     /// Returns a class's simple name, or an error if it has no built-in equivalent.
     fn class(&self, name: &str) -> Result<String, String> {
         let short = name.rsplit('.').next().unwrap_or(name);
-        match BUILTIN_CLASSES.contains(&short) {
-            true => Ok(short.into()),
-            false => Err(format!("{name}: Java's classes are not run here")),
+        if BUILTIN_CLASSES.contains(&short) {
+            Ok(short.into())
+        } else {
+            Err(format!("{name}: Java classes are not supported"))
         }
     }
 
@@ -224,7 +229,7 @@ impl StreamingArgs {
         match self.setting(names).map(str::as_bytes) {
             None => Ok(b'\t'),
             Some([byte]) => Ok(*byte),
-            Some(_) => Err(format!("-D {}: it is one character here", names[0])),
+            Some(_) => Err(format!("-D {}: expected a single character", names[0])),
         }
     }
 
@@ -246,7 +251,7 @@ impl StreamingArgs {
                 }
                 // Byte order, which is the default.
                 Some("Text$Comparator") => {}
-                _ => return Err(format!("{class}: Java's classes are not run here")),
+                _ => return Err(format!("{class}: Java classes are not supported")),
             }
         }
         let old = "mapred.partitioner.class";
@@ -286,15 +291,17 @@ impl StreamingArgs {
         }
         if format == KEY_VALUE_FORMAT {
             if !with_keys && !job.mapper.is_empty() {
-                return Err(format!("-D {IGNORE_KEY}=true is not built for {KEY_VALUE_FORMAT}"));
+                return Err(format!(
+                    "-D {IGNORE_KEY}=true is not supported for {KEY_VALUE_FORMAT}"
+                ));
             }
             job.pairs = Some(self.separator(&SEPARATOR_SETTINGS)?);
         } else if !job.mapper.is_empty() {
             job.offsets = with_keys;
         } else if job.reducer.is_empty() {
             return Err(
-                "without a program as -mapper, Hadoop writes each line behind its place in the \
-                        file, which is not built; -mapper cat passes the lines as they are"
+                "without a program as -mapper, Hadoop prefixes each line with its offset in the \
+                        file, which is not supported; -mapper cat passes the lines as they are"
                     .into(),
             );
         }
@@ -329,8 +336,9 @@ impl StreamingArgs {
             ..default
         };
         if let Some(count) = self.last("numReduceTasks") {
-            job.reduces =
-                count.parse().map_err(|_| format!("{count:?} is no number of reducers"))?;
+            job.reduces = count
+                .parse()
+                .map_err(|_| format!("{count:?} is not a valid number of reducers"))?;
         }
         match self.last("reducer") {
             Some("NONE") => (job.reduces, job.combiner) = (0, Vec::new()),
@@ -371,7 +379,8 @@ impl StreamingArgs {
             recursive: self.bool_setting(&recursive) == Some(true),
             output: resolve_path(output.ok_or("-output is missing")?)?,
             files: files.map(resolve_path).collect::<Result<_, _>>()?,
-            base: std::env::current_dir().map_err(|e| format!("this folder: {e}"))?,
+            base: std::env::current_dir()
+                .map_err(|e| format!("cannot get the current directory: {e}"))?,
             remote: false,
         })
     }
@@ -402,27 +411,27 @@ mod tests {
         let bad = [
             (
                 "s.jar -input x -output y -mapper org.apache.hadoop.mapred.lib.RegexMapper",
-                "Java's classes",
+                "Java classes",
             ),
-            ("s.jar -input x -output y -reducer aggregate", "Java's classes"),
-            ("s.jar -input x -output y -archives z", "-archives is not known"),
+            ("s.jar -input x -output y -reducer aggregate", "Java classes"),
+            ("s.jar -input x -output y -archives z", "-archives is not supported"),
             ("s.jar -output y", "-input is missing"),
-            ("s.jar wordcount in out", "a flag is expected"),
+            ("s.jar wordcount in out", "expected a flag"),
             ("s.jar -input x{1 -output y", "no } for its {"),
             ("s.jar -input x -output y -io typedbytes", "-io typedbytes"),
-            ("s.jar -D stream.map.output=typedbytes", "not built"),
-            ("s.jar -D mapreduce.output.textoutputformat.separator=,", "not built"),
+            ("s.jar -D stream.map.output=typedbytes", "not supported"),
+            ("s.jar -D mapreduce.output.textoutputformat.separator=,", "not supported"),
             (
                 "s.jar -D stream.num.reduce.output.key.fields=2",
                 "stream.num.reduce.output.key.fields",
             ),
-            ("s.jar -D ' textinputformat.record.delimiter=;'", "not built"),
+            ("s.jar -D ' textinputformat.record.delimiter=;'", "not supported"),
             ("s.jar -lazyOutput -input x", "-lazyOutput is not built"),
         ];
         // Explicitly set defaults are accepted.
-        let spelt = "s.jar -D mapred.output.compress=False -D 'textoutputformat.separator=\t' \
+        let explicit_defaults = "s.jar -D mapred.output.compress=False -D 'textoutputformat.separator=\t' \
                      -D stream.num.reduce.output.key.fields=1 -input x -output y -mapper cat";
-        typed(spelt).expect("a job");
+        typed(explicit_defaults).expect("a job");
         let several = "s.jar -input a b{1,2} c,d -output o -mapper cat -inputformat \
                        org.apache.hadoop.mapred.KeyValueTextInputFormat -D key.value.separator.in.input.line=,";
         let wanted = typed(several).expect("a job");

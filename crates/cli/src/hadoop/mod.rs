@@ -15,7 +15,7 @@ const USAGE: &str =
 hadoop fs -ls | -cat | -put | -get | -mkdir | -rm | -test | -du ...
 hadoop version
 
-docs/use/mapreduce.md lists the flags. Paths are this machine's; hdfs:// is the folder SYNOD_HDFS. Jobs also know s3://.";
+docs/use/mapreduce.md lists the flags. Paths are local, and hdfs:// maps to the directory in SYNOD_HDFS. Jobs also accept s3:// paths.";
 
 /// Inserts the `hadoop` subcommand if the binary was invoked as `hadoop`, `hdfs` or `mapred`.
 pub fn expand_alias(args: impl Iterator<Item = OsString>) -> Vec<OsString> {
@@ -45,7 +45,7 @@ pub fn run(args: &[String]) -> Outcome {
         "jar" => jar::run(rest),
         "streaming" => jar::run(&[&["streaming".to_owned()], rest].concat()),
         "fs" | "dfs" => fs::run(rest),
-        other => Err(format!("hadoop {other} is not known here\n{USAGE}")),
+        other => Err(format!("hadoop {other} is not supported\n{USAGE}")),
     }
 }
 
@@ -77,11 +77,11 @@ fn expand_paths(list: &str) -> Result<Vec<String>, String> {
             depth += i32::from(sign == '{') - i32::from(sign == '}');
             depth == 0
         });
-        let end = end.ok_or_else(|| format!("{list}: there is no }} for its {{"))?;
+        let end = end.ok_or_else(|| format!("{list}: unmatched {{"))?;
         let one = |word: &str| format!("{before}{word}{}", &rest[end + 1..]);
         open.extend(split_commas(&rest[..end]).into_iter().rev().map(one));
         if all.len() + open.len() > PATHS_MAX {
-            return Err(format!("{list} stands for more than {PATHS_MAX} paths"));
+            return Err(format!("{list} expands to more than {PATHS_MAX} paths"));
         }
     }
     Ok(all)
@@ -109,16 +109,14 @@ fn resolve_path(path: &str) -> Result<String, String> {
     match scheme {
         "file" => Ok(inner.to_owned()),
         "hdfs" if inner.split('/').any(|part| part == "..") => {
-            Err(format!("{path}: .. is not taken here"))
+            Err(format!("{path}: .. is not allowed"))
         }
         "hdfs" => {
             let path = hdfs_root().join(inner.trim_start_matches('/'));
             path.to_str().map(str::to_owned).ok_or_else(|| "SYNOD_HDFS is not UTF-8".into())
         }
         "s3" | "s3a" | "s3n" => Ok(format!("s3:{rest}")),
-        _ => Err(format!(
-            "{path}: only paths of this machine, file://, hdfs:// and s3:// are known here"
-        )),
+        _ => Err(format!("{path}: only local paths, file://, hdfs:// and s3:// are supported")),
     }
 }
 

@@ -148,7 +148,7 @@ impl ClusterRun<'_> {
         let mut known = self.jobs.follow();
         let stopped = interrupted();
         tokio::pin!(stopped);
-        let (mut busy, mut said, mut done) = (Instant::now(), false, None);
+        let (mut busy, mut reported_pending, mut done) = (Instant::now(), false, None);
         loop {
             let attempts: Vec<Attempt> = std::iter::from_fn(|| self.tasks.start_next()).collect();
             self.submit_round(attempts, Vec::new()).await?;
@@ -177,12 +177,12 @@ impl ClusterRun<'_> {
             if view.grants.keys().any(|(_, job, _)| own(job)) {
                 busy = Instant::now();
             }
-            if !said && busy.elapsed() > REPORT_DELAY {
+            if !reported_pending && busy.elapsed() > REPORT_DELAY {
                 let waits = self.rounds.iter().find_map(|round| view.jobs.get(&round.job));
                 if let Some(reason) = waits.and_then(|job| view.explain_pending(job)) {
                     self.screen.end();
-                    note(&format!("its tasks wait\n{reason}"));
-                    said = true;
+                    note(&format!("its tasks are pending\n{reason}"));
+                    reported_pending = true;
                 }
             }
         }
@@ -209,10 +209,10 @@ impl ClusterRun<'_> {
         }
         self.progress.poll(running);
         for round in &mut self.rounds {
-            let needless = |attempt| self.tasks.is_superseded(attempt);
+            let is_redundant = |attempt| self.tasks.is_superseded(attempt);
             if !round.unfinished.is_empty()
                 && !round.stopped
-                && round.unfinished.values().all(needless)
+                && round.unfinished.values().all(is_redundant)
             {
                 round.stopped = true;
                 // If this fails, the round ends on its own or with the job.

@@ -47,7 +47,7 @@ pub fn run(output: &str, as_json: bool) -> Outcome {
     );
     if let Some(task) = failed_task(output) {
         println!(
-            "  it has failed at {task}: `synod mapreduce replay {} {task}` runs that again",
+            "  it has failed at {task}: `synod mapreduce replay {} {task}` reruns that task",
             printable(output)
         );
         return Ok(());

@@ -17,7 +17,7 @@ const LOCAL_ATTEMPTS: u32 = 2;
 
 /// A string or a list of strings.
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "a text or a list of texts is expected here")]
+#[serde(untagged, expecting = "expected a string or a list of strings")]
 enum OneOrMany {
     One(String),
     Many(Vec<String>),
@@ -96,7 +96,7 @@ fn parse(text: &str, file: &str, backend: &Backend) -> Result<JobRequest, String
     let mut keys = KeyFormat { fields: spec.key_fields.unwrap_or(1), ..KeyFormat::default() };
     if let Some(separator) = spec.separator {
         let byte = u8::try_from(separator).ok().filter(u8::is_ascii);
-        keys.separator = byte.ok_or("separator: it is one character of ASCII")?;
+        keys.separator = byte.ok_or("separator: expected a single ASCII character")?;
         keys.inner = keys.separator;
     }
     keys.partition_by(&spec.partition_by.unwrap_or_default())?;
@@ -121,7 +121,7 @@ fn parse(text: &str, file: &str, backend: &Backend) -> Result<JobRequest, String
     };
     if job.skip_bad > 0 && matches!(backend, Backend::Spark(_)) {
         return Err(
-            "skip_bad: Spark does not tell at which line a program fails; run the job here or \
+            "skip_bad: Spark does not report the line at which a program fails; run the job locally or \
                     on the cluster"
                 .into(),
         );
@@ -132,7 +132,7 @@ fn parse(text: &str, file: &str, backend: &Backend) -> Result<JobRequest, String
     };
     let (recursive, output, files) = (spec.recursive, spec.output, spec.files);
     if output.trim().is_empty() {
-        return Err("output is empty: name a folder that is not there yet".into());
+        return Err("output is empty: specify a directory that does not exist yet".into());
     }
     let remote = *backend != Backend::Local;
     Ok(JobRequest { job, input, recursive, output, files, base: ".".into(), remote })
@@ -160,7 +160,10 @@ mod tests {
                 "\"maper\" is not known here: is \"mapper\" meant?",
             ),
             ("input = \"i\"\noutput = \"o\"\nmemory = \"much\"", "no amount of memory"),
-            ("input = 5\noutput = \"o\"", "line 1 column 9: a text or a list of texts"),
+            (
+                "input = 5\noutput = \"o\"",
+                "line 1 column 9: expected a string or a list of strings",
+            ),
         ];
         for (text, spec) in bad {
             let reason = parse(text, "x", &Backend::Local).expect_err(spec);

@@ -106,7 +106,9 @@ impl FromStr for Backend {
             _ if text.starts_with("spark://") => Ok(Backend::Spark(Some(text.into()))),
             _ => match text.strip_prefix("spark:") {
                 Some(master) if !master.is_empty() => Ok(Backend::Spark(Some(master.into()))),
-                _ => Err("it is local, cluster, spark, spark://HOST:PORT or spark:MASTER".into()),
+                _ => {
+                    Err("expected local, cluster, spark, spark://HOST:PORT or spark:MASTER".into())
+                }
             },
         }
     }

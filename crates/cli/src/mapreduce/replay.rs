@@ -17,9 +17,8 @@ pub fn plan_paths(plan: &Plan) -> impl Iterator<Item = &String> {
 pub fn run(output: &str, task: TaskId, input: bool) -> Outcome {
     let dir = WorkDir::for_output(output);
     let here = SharedStore::Dir(dir.path().to_owned());
-    let plan = here
-        .read_plan()
-        .map_err(|e| format!("{output} has no job that has failed, or runs: {e}"))?;
+    let plan =
+        here.read_plan().map_err(|e| format!("{output} has no failed or running job: {e}"))?;
     dir.restage_files().map_err(|e| format!("the job's files: {e}"))?;
     let careful =
         here.read_outcome::<TaskFailure>(task, true).ok().and_then(|failure| match failure.cause {

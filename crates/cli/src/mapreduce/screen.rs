@@ -218,7 +218,7 @@ impl Screen {
             note(&format!("the job has failed at {}", format_failure(plan, failure)));
         }
         if let FailureCause::Program(_) = failure.cause {
-            note(&format!("to run that piece again:  synod mapreduce replay {output} {task}"));
+            note(&format!("to rerun that task:  synod mapreduce replay {output} {task}"));
         }
     }
 }
@@ -340,7 +340,7 @@ pub fn format_failure(plan: &Plan, failure: &TaskFailure) -> String {
                 (Some((piece, line)), _) => format!("line {line} of {}", printable(&piece.path)),
                 (None, Some(piece)) => {
                     let path = printable(&piece.path);
-                    format!("line {} behind byte {} of {path}", record.line, piece.start)
+                    format!("line {} after byte {} of {path}", record.line, piece.start)
                 }
                 (None, None) => format!("line {} of {}", record.line, describe_input(split)),
             };
@@ -355,7 +355,7 @@ pub fn format_failure(plan: &Plan, failure: &TaskFailure) -> String {
         (None, None) => {}
     }
     if !broken.stderr.is_empty() {
-        text += "\n  its last words:";
+        text += "\n  its last output on stderr:";
         broken.stderr.iter().for_each(|line| text += &format!("\n    {}", printable(line)));
     }
     text

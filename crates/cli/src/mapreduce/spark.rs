@@ -31,7 +31,7 @@ fn find_spark_submit() -> Result<PathBuf, JobError> {
     let mut programs = dirs.map(|dir| dir.join("spark-submit"));
     programs.find(|program| program.is_file()).ok_or_else(|| {
         JobError::Settings(
-            "spark-submit is neither in SPARK_HOME nor in PATH; `pip install pyspark` brings it \
+            "spark-submit is neither in SPARK_HOME nor in PATH; `pip install pyspark` installs it \
              (it needs Java 17)"
                 .into(),
         )

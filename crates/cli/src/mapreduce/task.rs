@@ -65,7 +65,7 @@ pub fn run(location: &str, round: u32) -> Outcome {
     let (node, token) = (variable("SYNOD_NODE"), variable("SYNOD_TOKEN"));
     let number = variable("SYNOD_TASK").parse();
     let number = number.map_err(|_| "this command is for jobs of `synod mapreduce run`")?;
-    let not_here = |why: String| -> ! {
+    let exit_cannot_run = |why: String| -> ! {
         note(&why);
         std::process::exit(EXIT_CANNOT_RUN)
     };
@@ -76,19 +76,21 @@ pub fn run(location: &str, round: u32) -> Outcome {
         Ok(order) if order.plan.version == VERSION => order,
         Ok(order) => {
             let theirs = order.plan.version;
-            not_here(format!("{node} runs synod {VERSION}, and the job is by {theirs}"))
+            exit_cannot_run(format!(
+                "{node} runs synod {VERSION}, but the job was submitted by {theirs}"
+            ))
         }
-        Err(e) if s3.is_some() => not_here(format!(
-            "{node} cannot read what the job keeps beside its output ({e}): nodes ask for buckets at \
+        Err(e) if s3.is_some() => exit_cannot_run(format!(
+            "{node} cannot read the job's files next to its output ({e}): nodes access buckets at \
              the same address as you (AWS_ENDPOINT_URL)"
         )),
-        Err(e) => not_here(format!(
+        Err(e) => exit_cannot_run(format!(
             "{node} cannot read {e}: a job on the cluster needs its input and output in \
-             folders that all nodes see, or in buckets (s3://BUCKET/PREFIX)"
+             directories that all nodes see, or in buckets (s3://BUCKET/PREFIX)"
         )),
     };
     let work =
-        std::env::current_dir().map_err(|e| format!("the task's folder: {e}"))?.join(WORK_DIR);
+        std::env::current_dir().map_err(|e| format!("the task's directory: {e}"))?.join(WORK_DIR);
     plan.folder = work.display().to_string();
     shared.fetch_files(&WorkDir::from_path(&work)).map_err(|e| format!("the job's files: {e}"))?;
     let s3 = match s3 {
@@ -100,9 +102,9 @@ pub fn run(location: &str, round: u32) -> Outcome {
     let log = |_, line: &[u8]| {
         let _ = std::io::stderr().write_all(&[line, b"\n"].concat());
     };
-    let (stop, told, suffix) =
+    let (stop, reporter, suffix) =
         (CancelHandle::default(), ProgressReporter::default(), format!(".{token}"));
-    let read = |_, bytes| told.add(bytes);
+    let read = |_, bytes| reporter.add(bytes);
     let (plan, map_outputs, s3) = (&plan, &|| round.maps.clone(), s3.as_ref());
     let site = TaskContext {
         plan,
@@ -114,16 +116,16 @@ pub fn run(location: &str, round: u32) -> Outcome {
         log: &log,
         on_read: &read,
     };
-    let told = match site.run(&attempt) {
+    let recorded = match site.run(&attempt) {
         Ok(mut report) => {
             report.times.node = node;
             shared.write_outcome(attempt.task, false, &report)
         }
         Err(failure) => {
-            let told = shared.write_outcome(attempt.task, true, &failure);
-            told.map_err(|e| format!("telling why the task failed: {e}"))?;
+            let recorded = shared.write_outcome(attempt.task, true, &failure);
+            recorded.map_err(|e| format!("cannot record the task's failure: {e}"))?;
             return Err(format!("{} has failed", attempt.task));
         }
     };
-    told.map_err(|e| format!("telling what the task did: {e}"))
+    recorded.map_err(|e| format!("cannot record the task's result: {e}"))
 }

@@ -16,9 +16,10 @@ pub(super) async fn run(connect: &ConnectArgs, etcd: &Connection) -> Outcome {
     let checked = check(connect, etcd).await;
     checked.map_err(|reason| format!("{reason}; nothing was changed in etcd"))?;
     let revision = raise_alarm(async |action| alarm(connect, etcd, action).await).await?;
-    match connect.is_json() {
-        true => println!("{}", serde_json::json!({ "revision": revision })),
-        false => println!("etcd refuses writes from now on; its last revision is {revision}"),
+    if connect.is_json() {
+        println!("{}", serde_json::json!({ "revision": revision }))
+    } else {
+        println!("etcd refuses writes from now on; its last revision is {revision}")
     }
     note("if etcd has leases, the copies wait for you to stop it: do so when all of them ask");
     Ok(())

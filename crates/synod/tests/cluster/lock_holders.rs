@@ -328,7 +328,7 @@ fn losing_lock_key_stops_the_command() {
     let mut words = String::new();
     let mut printed = holder.0.stderr.take().expect("its words");
     std::io::Read::read_to_string(&mut printed, &mut words).expect("its words");
-    assert!(words.contains("taken from it"), "{words}");
+    assert!(words.contains("was revoked"), "{words}");
 
     // With two candidates of equal priority, the deposed one campaigns again, and a leader is
     // elected.
@@ -623,7 +623,7 @@ fn waiter_reports_plain_key_that_blocks_the_lock() {
     let waited = run(&b.at, &lock);
     assert_eq!(waited.status.code(), Some(75));
     let words = text(&waited.stderr);
-    assert!(words.contains("key \"nightly/last\" is in the way"), "{words}");
+    assert!(words.contains("key \"nightly/last\" blocks it"), "{words}");
     // Keys of a nested lock name do not block this lock.
     assert!(run(&b.at, &["del", "nightly/last"]).status.success());
     assert!(run(&b.at, &["put", "nightly/other/last", "ok"]).status.success());

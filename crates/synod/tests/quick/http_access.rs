@@ -252,6 +252,6 @@ fn every_http_endpoint_checks_permissions() {
     let few = ["--endpoints", &address, "--user", "few:few"];
     for command in [&["doctor"][..], &["query", "up"], &["top", "--once"], &["alerts"]] {
         let (ok, _, err) = synod(&[command, &few].concat());
-        assert!(!ok && err.contains("the cluster refuses"), "{command:?}: {err}");
+        assert!(!ok && err.contains("the cluster refuse"), "{command:?}: {err}");
     }
 }
