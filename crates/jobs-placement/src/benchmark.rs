@@ -34,9 +34,10 @@ fn draw<T: Copy>(rng: &mut Rng, all: &[T], weight: impl Fn(&T) -> u64) -> T {
 /// Generates `count` nodes, each on its own machine.
 pub fn nodes(count: usize, rng: &mut Rng) -> Vec<Offer> {
     let node = |number: usize| {
-        let (_, gpus, model, cores) = match rng.below(1_000) < NO_GPU {
-            true => (0, 0, "", [64, 96, 128][rng.below(3) as usize]),
-            false => draw(rng, &GPU_NODES, |kind| kind.0),
+        let (_, gpus, model, cores) = if rng.below(1_000) < NO_GPU {
+            (0, 0, "", [64, 96, 128][rng.below(3) as usize])
+        } else {
+            draw(rng, &GPU_NODES, |kind| kind.0)
         };
         let gpu = |id: usize| Gpu { id: id.to_string(), model: model.into(), memory: 16 * GIB };
         let name = format!("n{number:04}");

@@ -168,18 +168,15 @@ pub fn explain(state: &ClusterState, request: &PlacementRequest) -> Option<Expla
         max: shares.settings_of(&request.queue).max,
     });
     let fits = pool.fits_now(request).is_some();
-    let there = match fits {
-        true => why_not_placed(state, request),
-        false => None,
-    };
-    if fits && there.is_none() && queue.is_none() {
+    let deferred = if fits { why_not_placed(state, request) } else { None };
+    if fits && deferred.is_none() && queue.is_none() {
         return None;
     }
     let demand = pool.demand(request);
     let licences = missing_licences(&pool, request);
     let mut reasons: Vec<(RejectReason, usize)> = Vec::new();
     for node in 0..state.offers.len() {
-        let has_room = || match (&queue, &there, licences.is_empty()) {
+        let has_room = || match (&queue, &deferred, licences.is_empty()) {
             (Some(_), ..) => RejectReason::QueueLimit,
             (None, Some(reason), _) => reason.clone(),
             (None, None, false) => RejectReason::Licence,
@@ -326,9 +323,12 @@ fn nearest(pool: &ResourcePool<'_>, demand: &Demand<'_>) -> Option<ClosestNode> 
     let allowed = || demand.nodes.iter().copied();
     let whole = |node: usize| lacks(pool, node, &pool.total.machines[pool.machine[node]], demand);
     let fits_empty = allowed().any(|node| whole(node).is_empty());
-    let missing = |node: usize| match fits_empty {
-        true => lacks(pool, node, &pool.free.machines[pool.machine[node]], demand),
-        false => whole(node),
+    let missing = |node: usize| {
+        if fits_empty {
+            lacks(pool, node, &pool.free.machines[pool.machine[node]], demand)
+        } else {
+            whole(node)
+        }
     };
     let candidates = allowed().filter(|node| !fits_empty || whole(*node).is_empty());
     let distance = |shortfalls: &[Shortfall]| -> u128 {
@@ -407,12 +407,12 @@ impl fmt::Display for RejectReason {
             RejectReason::Licence => write!(f, "with room, but no licence is free"),
             RejectReason::PartialGang => write!(f, "with room for some of the tasks"),
             RejectReason::Reserved => {
-                write!(f, "with room that is kept for a job that comes first")
+                write!(f, "with room that is reserved for an earlier job")
             }
             RejectReason::Slower(node) => {
-                write!(f, "with room, but it ends sooner if it waits for {node}")
+                write!(f, "with room, but the job finishes sooner if it waits for {node}")
             }
-            RejectReason::QueueLimit => write!(f, "with room, but not for its queue"),
+            RejectReason::QueueLimit => write!(f, "with room, but the job's queue is at its limit"),
         }
     }
 }
@@ -435,7 +435,7 @@ impl Explanation {
                 return format!("a grant to {}", holder.job);
             }
             let left = holder.ends_ms.map(|ends| format_duration(ends.saturating_sub(self.now_ms)));
-            let left = left.map_or("no run time".into(), |left| format!("{left} more at most"));
+            let left = left.map_or("no time limit".into(), |left| format!("{left} more at most"));
             format!("{}/{} ({left})", holder.job, holder.task)
         };
         holders.iter().map(held).collect::<Vec<_>>().join(", ")
@@ -460,7 +460,7 @@ impl fmt::Display for Explanation {
             );
         }
         if let Some((fit, tasks)) = self.gang {
-            writeln!(f, "there is room for {fit} of {tasks} tasks, which begin together")?;
+            writeln!(f, "there is room for {fit} of {tasks} tasks, which must start together")?;
         }
         if let Some(nearest) = &self.nearest {
             for shortfall in &nearest.shortfalls {

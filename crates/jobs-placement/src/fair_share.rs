@@ -31,11 +31,14 @@ impl QueueShare {
     /// Validates the settings. Errors are user-facing messages.
     pub fn validate(&self) -> Result<(), String> {
         if !(1..=WHOLE_CLUSTER).contains(&self.weight) {
-            return Err(format!("weight {}: it is 1 to {WHOLE_CLUSTER}", self.weight));
+            return Err(format!("weight {}: must be 1 to {WHOLE_CLUSTER}", self.weight));
         }
         if self.min > self.max || self.max > WHOLE_CLUSTER {
             let [min, max] = [self.min, self.max].map(|milli| f64::from(milli) / 10.0);
-            return Err(format!("min {min} % and max {max} %: min is at most max, and that 100 %"));
+            return Err(format!(
+                "min {min} % and max {max} %: min must not exceed max, and max must not exceed \
+                 100 %"
+            ));
         }
         Ok(())
     }

@@ -143,7 +143,7 @@ pub(crate) struct ResourcePool<'a> {
 /// A cached node ranking, shared by equivalent requests.
 struct CachedRanking {
     constraints: Vec<Constraint>,
-    wishes: Preferences,
+    preferences: Preferences,
     with_gpus: bool,
     nodes: Rc<[usize]>,
 }
@@ -152,7 +152,7 @@ impl CachedRanking {
     fn is_for(&self, request: &PlacementRequest) -> bool {
         self.with_gpus == request.needs.gpus.is_some()
             && self.constraints == request.constraints
-            && self.wishes == request.preferences
+            && self.preferences == request.preferences
     }
 }
 
@@ -201,9 +201,10 @@ impl<'a> ResourcePool<'a> {
             if let Some(node) = node.filter(|_| !running.stopping && !running.temporary) {
                 pool.count_task(&running.job, node);
             }
-            let ends_ms = match running.stopping {
-                true => Some(state.now_ms),
-                false => running.ends_ms.map(|ends| ends.max(state.now_ms)),
+            let ends_ms = if running.stopping {
+                Some(state.now_ms)
+            } else {
+                running.ends_ms.map(|ends| ends.max(state.now_ms))
             };
             let of_node = node.map(|node| pool.machine[node]);
             match of_node.or_else(|| numbers.get(&*running.machine).copied()) {
@@ -303,7 +304,7 @@ impl<'a> ResourcePool<'a> {
         if orders.len() < RANKINGS_MAX {
             orders.push(CachedRanking {
                 constraints: request.constraints.clone(),
-                wishes: request.preferences.clone(),
+                preferences: request.preferences.clone(),
                 with_gpus: request.needs.gpus.is_some(),
                 nodes: nodes.clone(),
             });

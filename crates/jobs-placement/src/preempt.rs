@@ -77,15 +77,15 @@ impl VictimSearch<'_> {
     /// Returns whether a task could be preempted on its own. Another queue never loses its
     /// guaranteed share, whatever the priority.
     fn is_preemptible(&self, running: &RunningTask) -> bool {
-        let lesser = running.priority.saturating_add(PRIORITY_GAP) <= self.request.priority;
-        let for_it = match running.queue == self.request.queue {
-            true => lesser,
-            false => {
-                let lent = self.shares.is_borrowed(&running.queue, &running.allocation.amounts);
-                lent && (lesser || self.guaranteed)
-            }
+        let is_lower_priority =
+            running.priority.saturating_add(PRIORITY_GAP) <= self.request.priority;
+        let may_preempt = if running.queue == self.request.queue {
+            is_lower_priority
+        } else {
+            let lent = self.shares.is_borrowed(&running.queue, &running.allocation.amounts);
+            lent && (is_lower_priority || self.guaranteed)
         };
-        for_it && !running.stopping && !running.is_reservation
+        may_preempt && !running.stopping && !running.is_reservation
     }
 
     /// Returns candidates that can be preempted together without violating a job's `keeps` or

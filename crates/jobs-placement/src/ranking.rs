@@ -74,12 +74,12 @@ impl Preferences {
         for (what, count) in [("affinities", self.affinities.len()), ("inputs", self.inputs.len())]
         {
             if count > PREFERENCES_MAX {
-                return Err(format!("{count} {what}: name at most {PREFERENCES_MAX}"));
+                return Err(format!("{count} {what}: the limit is {PREFERENCES_MAX}"));
             }
         }
         let heavy = |affinity: &&Affinity| affinity.weight.unsigned_abs() > WEIGHT_MAX;
         match self.affinities.iter().find(heavy) {
-            Some(heavy) => Err(format!("weight {}: it is -100 to 100", heavy.weight)),
+            Some(heavy) => Err(format!("weight {}: must be -100 to 100", heavy.weight)),
             None => Ok(()),
         }
     }

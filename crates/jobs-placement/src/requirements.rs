@@ -122,21 +122,21 @@ impl Requirements {
     pub fn validate(&self) -> Result<(), String> {
         if let Some(gpus) = &self.gpus {
             if !(1..=GPUS_MAX).contains(&gpus.count) {
-                return Err(format!("gpus {}: a task has 1 to {GPUS_MAX}", gpus.count));
+                return Err(format!("gpus {}: must be 1 to {GPUS_MAX}", gpus.count));
             }
             if !(1..=WHOLE_GPU).contains(&gpus.milli) {
                 let share = f64::from(gpus.milli) / 1_000.0;
-                return Err(format!("gpu share {share}: it is 0.001 to 1 of each GPU"));
+                return Err(format!("gpu share {share}: must be 0.001 to 1 of each GPU"));
             }
         }
         for (what, count) in [("ports", self.ports.len()), ("licences", self.licences.len())] {
             if count > NAMED_MAX {
-                return Err(format!("{count} {what}: a task names at most {NAMED_MAX}"));
+                return Err(format!("{count} {what}: the limit is {NAMED_MAX} per task"));
             }
         }
         for (index, port) in self.ports.iter().enumerate() {
             if *port == Some(0) {
-                return Err("there is no port 0".into());
+                return Err("port 0 is invalid".into());
             }
             if port.is_some() && self.ports[..index].contains(port) {
                 return Err(format!("port {} is asked for twice", port.unwrap_or(0)));
@@ -145,7 +145,7 @@ impl Requirements {
         for (name, count) in &self.licences {
             validate_name("licence", name)?;
             if *count == 0 {
-                return Err(format!("licence {name}: a task needs one at least"));
+                return Err(format!("licence {name}: a task needs one or more"));
             }
         }
         Ok(())

@@ -29,17 +29,17 @@ impl ReservationRequest {
     pub fn validate(&self) -> Result<(), String> {
         validate_name("queue", &self.queue)?;
         if self.priority > 100 {
-            return Err(format!("priority {}: it is 0 to 100", self.priority));
+            return Err(format!("priority {}: must be 0 to 100", self.priority));
         }
         if self.constraints.len() > CONSTRAINTS_MAX {
             return Err(format!(
-                "{} constraints: say at most {CONSTRAINTS_MAX}",
+                "{} constraints: the limit is {CONSTRAINTS_MAX}",
                 self.constraints.len()
             ));
         }
         self.constraints.iter().try_for_each(|c| validate_name("attribute", &c.attribute))?;
         if self.needs == Requirements::default() {
-            return Err("nothing is asked for: say how many cores, or what else".into());
+            return Err("the request is empty: specify cores or another resource".into());
         }
         self.needs.validate()
     }

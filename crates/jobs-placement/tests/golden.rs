@@ -215,9 +215,9 @@ fn pending_job_explains_the_missing_resources() {
     };
     state.offers[2].attributes.insert("disk".into(), "ssd".into());
     let asked = request("train", 1, amounts(3, 6));
-    let told = explain(&state, &asked).expect("it waits");
-    assert!(told.fits_empty && told.free_ms == Some(60_000));
-    let text = told.to_string();
+    let explanation = explain(&state, &asked).expect("it waits");
+    assert!(explanation.fits_empty && explanation.free_ms == Some(60_000));
+    let text = explanation.to_string();
     assert!(
         text.contains("nearest: n1 (free): 3 cores needed, 1 core there, 2 cores missing"),
         "{text}"
@@ -227,11 +227,11 @@ fn pending_job_explains_the_missing_resources() {
     assert!(text.contains("1 node too small: not enough memory"), "{text}");
     assert!(text.contains("1 node too small: not enough cores"), "{text}");
     assert!(text.ends_with("would start now with: --cores 1"), "{text}");
-    assert_eq!(told.nearest.expect("n1").holders[0].job, "eval");
+    assert_eq!(explanation.nearest.expect("n1").holders[0].job, "eval");
 
-    let told = explain(&state, &request("huge", 1, amounts(64, 1))).expect("it waits");
-    assert!(!told.fits_empty && told.free_ms.is_none());
-    let text = told.to_string();
+    let explanation = explain(&state, &request("huge", 1, amounts(64, 1))).expect("it waits");
+    assert!(!explanation.fits_empty && explanation.free_ms.is_none());
+    let text = explanation.to_string();
     assert!(
         text.contains("n2 (in all): 64 cores needed, 8 cores there, 56 cores missing"),
         "{text}"
@@ -240,8 +240,8 @@ fn pending_job_explains_the_missing_resources() {
     let ssd = Constraint { attribute: "disk".into(), test: Operator::Is, value: "ssd".into() };
     let asked =
         PlacementRequest { constraints: vec![ssd.clone()], ..request("local", 1, amounts(1, 3)) };
-    let told = explain(&state, &asked).expect("it waits");
-    assert_eq!(told.reasons[0], (RejectReason::Violates(ssd), 2));
+    let explanation = explain(&state, &asked).expect("it waits");
+    assert_eq!(explanation.reasons[0], (RejectReason::Violates(ssd), 2));
     assert!(explain(&state, &request("fits", 1, amounts(1, 1))).is_none());
 }
 
@@ -266,13 +266,13 @@ fn gpus(count: u32, milli: u32, model: &str) -> Requirements {
 
 /// Starts the placed tasks, and returns each one's node, GPU shares and ports.
 fn run_all(state: &mut ClusterState) -> Vec<String> {
-    let mut told = Vec::new();
+    let mut placed = Vec::new();
     for place in plan(state, usize::MAX).placements {
         for (node, allocation) in place.nodes.into_iter().zip(place.allocations) {
             let node = state.offers[node].node.clone();
             let gpus = allocation.gpus.iter().map(|part| format!(" {}:{}", part.id, part.milli));
             let ports = allocation.ports.iter().map(|port| format!(" {port}"));
-            told.push(format!("{node}{}", gpus.chain(ports).collect::<String>()));
+            placed.push(format!("{node}{}", gpus.chain(ports).collect::<String>()));
             let PlacementRequest { job, queue, .. } = state.pending[place.request].clone();
             state.running.push(RunningTask {
                 node,
@@ -284,7 +284,7 @@ fn run_all(state: &mut ClusterState) -> Vec<String> {
         }
     }
     state.pending.clear();
-    told
+    placed
 }
 
 #[test]
@@ -303,15 +303,15 @@ fn fractional_gpu_requests_pack_onto_the_fullest_gpu() {
     assert_eq!(ask(gpus(1, 900, "")), "", "there are 100 and 800 thousandths left, of two GPUs");
     assert_eq!(ask(gpus(2, 100, "")), "big 0:100 2:100");
 
-    let told = |needs: Requirements| {
-        let told = explain(&state, &request("train", 1, needs)).expect("it waits");
-        (told.reasons.clone(), told.to_string())
+    let why_pending = |needs: Requirements| {
+        let explanation = explain(&state, &request("train", 1, needs)).expect("it waits");
+        (explanation.reasons.clone(), explanation.to_string())
     };
-    let (reasons, text) = told(gpus(3, WHOLE_GPU, "V100"));
+    let (reasons, text) = why_pending(gpus(3, WHOLE_GPU, "V100"));
     assert_eq!(reasons[0], (RejectReason::UnsuitableGpus, 1));
     assert!(text.contains("nearest: big (free): 3 GPUs needed, 0 GPUs there"), "{text}");
     assert!(text.contains("1 node busy: not enough gpus free"), "{text}");
-    let (_, text) = told(gpus(4, WHOLE_GPU, "V100"));
+    let (_, text) = why_pending(gpus(4, WHOLE_GPU, "V100"));
     assert!(text.contains("big (in all): 4 GPUs needed, 3 GPUs there, 1 GPU missing"), "{text}");
     assert!(text.ends_with("would start on an empty node with: --gpus 3"), "{text}");
 }
@@ -349,13 +349,13 @@ fn licences_are_counted_cluster_wide() {
     state.pending = vec![request("a", 1, needs(2)), request("b", 2, needs(2))];
     assert_eq!(placed(&state), ["a"]);
     run_all(&mut state);
-    let told = explain(&state, &request("b", 2, needs(2))).expect("it waits");
-    assert_eq!(told.reasons, [(RejectReason::Licence, 2)]);
-    let text = told.to_string();
+    let explanation = explain(&state, &request("b", 2, needs(2))).expect("it waits");
+    assert_eq!(explanation.reasons, [(RejectReason::Licence, 2)]);
+    let text = explanation.to_string();
     assert!(text.contains("of the cluster: 2 licences matlab needed, 1 licence matlab"), "{text}");
-    assert!(text.contains("held by a/0 (no run time)") && told.fits_empty, "{text}");
-    let told = explain(&state, &request("c", 2, needs(4))).expect("it waits");
-    assert!(!told.fits_empty);
+    assert!(text.contains("held by a/0 (no time limit)") && explanation.fits_empty, "{text}");
+    let explanation = explain(&state, &request("c", 2, needs(4))).expect("it waits");
+    assert!(!explanation.fits_empty);
 }
 
 fn is(attribute: &str, value: &str) -> Constraint {
@@ -398,8 +398,8 @@ fn fast_strategy_waits_for_the_earliest_finishing_node() {
         }
     };
     assert_eq!(ends_first(&state), ("b".into(), 4_000));
-    let told = explain(&state, &state.pending[0]).expect("it waits");
-    assert!(told.to_string().contains("it ends sooner if it waits for b"), "{told}");
+    let explanation = explain(&state, &state.pending[0]).expect("it waits");
+    assert!(explanation.to_string().contains("finishes sooner if it waits for b"), "{explanation}");
     // The task would finish after 24 s on b, 28 s on c, and 30 s on a.
     state.running[0].ends_ms = Some(9_000);
     assert_eq!(ends_first(&state), ("c".into(), 8_000));
@@ -491,9 +491,9 @@ fn queues_honor_weight_minimum_and_maximum_share() {
     state.pending.retain(|request| request.queue == "A");
     assert_eq!(count(&state), [3, 0], "nobody else wants it");
     run_all(&mut state);
-    let told = explain(&state, &in_queue("A", 99, 1)).expect("it waits");
-    assert_eq!(told.reasons, [(RejectReason::QueueLimit, 1)]);
-    let text = told.to_string();
+    let explanation = explain(&state, &in_queue("A", 99, 1)).expect("it waits");
+    assert_eq!(explanation.reasons, [(RejectReason::QueueLimit, 1)]);
+    let text = explanation.to_string();
     assert!(text.contains("queue A has 25.0 % of the cluster, and may have 25 %"), "{text}");
     assert!(!explain(&state, &in_queue("A", 99, 4)).expect("it waits").fits_empty);
 }

@@ -5,11 +5,11 @@
 //! tasks granted to it.
 //!
 //! **Invariants**
-//! - A grant expires with its agent's session, and the task stops before that: its keeper, a
-//!   separate shim process, kills it at the session's deadline whatever happens to the agent. A
+//! - A grant expires with its agent's session, and the task stops before that: its shim, a
+//!   separate process, kills it at the session's deadline whatever happens to the agent. A
 //!   task that lost its grant can thus be rescheduled without ever running twice at once. Only
 //!   service instances keep running without a grant, unless the service sets `once`.
-//! - Keepers outlive their agent, and the next agent takes over the grants that still exist.
+//! - Shims outlive their agent, and the next agent takes over the grants that still exist.
 //! - Grants are written in one transaction, fenced by the leader lock's sequencer, and only if each
 //!   offer and task is unchanged since the scheduler read it.
 //! - The transaction that records a task's end also deletes its grant, so resources are freed only

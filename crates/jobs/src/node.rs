@@ -44,7 +44,7 @@ pub struct NodeSettings {
     pub address: String,
     /// The directory for task output.
     pub dir: PathBuf,
-    /// The arguments that run this binary as a keeper ([`crate::agent::shim::keep`]).
+    /// The arguments that run this binary as a shim ([`crate::agent::shim::run_shim`]).
     pub shim_args: Vec<String>,
     /// Maximum time tasks run without an agent, waiting to be adopted.
     pub adoption_timeout: Duration,
@@ -131,17 +131,17 @@ pub async fn run_node(
             }
         };
         if !matches!(tokio::time::timeout(CLOSE_TIMEOUT, released).await, Ok(Ok(()))) {
-            tracing::debug!("the session for jobs ends by itself");
+            tracing::debug!("cannot close the job agent's session; it will expire");
         }
         if let Some(stopped) = stopped {
             break stopped;
         }
         lost_session = true;
-        tracing::warn!(node = settings.name, "the session for jobs is over, and a new one begins");
+        tracing::warn!(node = settings.name, "the job agent's session expired; opening a new one");
     };
     // Stop the tasks that were found but never adopted.
     for (_, shim) in tasks.values_mut().filter(|_| stopped == AgentStop::Shutdown) {
-        shim.send(&ShimCommand::Leave).await;
+        shim.send(&ShimCommand::Stop).await;
     }
     Ok(())
 }
@@ -157,7 +157,7 @@ async fn detect_machine(
     let (mut offer, containers) = tokio::join!(offer, ContainerSupport::detect(dir, groups, runs));
     match &containers {
         Ok(_) => offer.attributes.extend([(IMAGES_ATTRIBUTE.0.into(), IMAGES_ATTRIBUTE.1.into())]),
-        Err(why) => tracing::info!(error = why, "no container images run here"),
+        Err(why) => tracing::info!(error = why, "this node cannot run container images"),
     }
     if containers.is_ok() {
         let (name, value) = ISOLATION_ATTRIBUTE;
@@ -182,9 +182,10 @@ async fn open_with_retry(
             Err(e) => e,
         };
         failures += 1;
-        match failures == FAILURES_BEFORE_WARNING {
-            true => tracing::warn!(error = %e, "no session for jobs yet: this node takes none"),
-            false => tracing::debug!(error = %e, "no session for jobs yet"),
+        if failures == FAILURES_BEFORE_WARNING {
+            tracing::warn!(error = %e, "cannot open the job agent's session; this node takes no jobs yet")
+        } else {
+            tracing::debug!(error = %e, "cannot open the job agent's session yet")
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -194,12 +195,9 @@ fn log_enforcement(level: Enforcement) {
     let limits = level.name();
     match level {
         Enforcement::Unlimited => {
-            tracing::warn!(
-                limits,
-                "tasks of jobs are not held to the memory and cores they ask for"
-            );
+            tracing::warn!(limits, "memory and CPU limits of tasks are not enforced");
         }
-        _ => tracing::info!(limits, "tasks of jobs are held to their memory and cores"),
+        _ => tracing::info!(limits, "memory and CPU limits of tasks are enforced"),
     }
 }
 

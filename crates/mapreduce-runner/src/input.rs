@@ -66,7 +66,9 @@ fn decompress<'a>(path: &str, file: impl Read + 'a) -> io::Result<Box<dyn Read +
         Some(Compression::Gzip) => Box::new(flate2::bufread::MultiGzDecoder::new(buffered(file))),
         Some(Compression::Bzip2) => Box::new(bzip2::bufread::MultiBzDecoder::new(buffered(file))),
         Some(Compression::Zstd) => Box::new(ZstdReader::new(file)),
-        Some(Compression::Unknown) => return Err(io::Error::other("its compression is not known")),
+        Some(Compression::Unknown) => {
+            return Err(io::Error::other("unsupported compression format"));
+        }
     })
 }
 

@@ -18,7 +18,7 @@ pub fn resolve_inputs(
     let (mut all, mut dir) = (Vec::new(), DirCache::default());
     for pattern in &request.input {
         if pattern.contains("**") {
-            let reason = "for folders in folders say recursive = true instead of **";
+            let reason = "** is not supported; set recursive = true to read subdirectories";
             return Err(JobError::Input(format!("{pattern:?}: {reason}")));
         }
         if let (Some(url), Some(s3)) = (S3Url::parse(pattern), s3) {
@@ -73,7 +73,7 @@ fn expand_glob(path: &Path, pattern: &str) -> Result<Vec<PathBuf>, JobError> {
 }
 
 fn pattern_error(pattern: &str, e: &glob::PatternError) -> JobError {
-    JobError::Input(format!("{pattern:?} is no pattern of files: {e}"))
+    JobError::Input(format!("{pattern:?} is not a valid file pattern: {e}"))
 }
 
 fn no_input_error(url: &dyn std::fmt::Display) -> JobError {
@@ -82,7 +82,7 @@ fn no_input_error(url: &dyn std::fmt::Display) -> JobError {
 
 fn nested_dir_error(dir: &dyn std::fmt::Display) -> JobError {
     JobError::Input(format!(
-        "{dir} is a folder in an input folder; recursive = true reads such folders, too"
+        "{dir} is a subdirectory of an input directory; set recursive = true to read it"
     ))
 }
 
@@ -129,7 +129,7 @@ impl DirCache {
             }
         };
         if !metadata.is_file() {
-            return Err(JobError::Input(format!("{} is no file", path.display())));
+            return Err(JobError::Input(format!("{} is not a regular file", path.display())));
         }
         Ok(InputFile {
             path: check_compression(path_to_string(&canonical)?)?,

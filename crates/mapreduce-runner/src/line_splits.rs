@@ -42,7 +42,7 @@ pub fn split_by_lines(
     let mut splits = Vec::new();
     for InputFile { path, bytes, etag } in sources {
         if Compression::from_path(path).is_some() {
-            let reason = "it is compressed, and cannot be cut at its lines; unpack it first";
+            let reason = "it is compressed, and cannot be split by lines; unpack it first";
             return Err(JobError::Input(format!("{path}: {reason}")));
         }
         let whole = FileRange { path: path.clone(), start: 0, end: *bytes, tag: etag.clone() };

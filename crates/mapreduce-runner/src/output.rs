@@ -25,7 +25,7 @@ pub(crate) struct ClaimedOutput {
 }
 
 fn exists_error(url: &dyn std::fmt::Display) -> JobError {
-    JobError::Exists(format!("output {url} exists; remove it, or name another folder"))
+    JobError::Exists(format!("output {url} exists; remove it, or choose another directory"))
 }
 
 /// Claims the output location. It may contain only the leftovers of a failed job.
@@ -53,7 +53,7 @@ fn claim_dir(output: &Path) -> Result<File, JobError> {
     let inner = output.join(TEMPORARY);
     if output.exists() {
         let mut entries = fs::read_dir(output).map_err(|_| {
-            JobError::Exists(format!("output {} exists, and is no folder", output.display()))
+            JobError::Exists(format!("output {} exists and is not a directory", output.display()))
         })?;
         if entries.any(|entry| entry.is_ok_and(|e| e.file_name() != TEMPORARY)) {
             return Err(exists_error(&output.display()));
@@ -65,7 +65,7 @@ fn claim_dir(output: &Path) -> Result<File, JobError> {
     let started = Instant::now();
     while let Err(TryLockError::WouldBlock) = lock.try_lock() {
         if started.elapsed() > LOCK_TIMEOUT {
-            let reason = "is the output of another job that runs now";
+            let reason = "is the output of another running job";
             return Err(JobError::Exists(format!("{} {reason}", output.display())));
         }
         std::thread::sleep(LOCK_TIMEOUT / 20);
@@ -159,7 +159,7 @@ impl PreparedJob {
     pub fn abort(&self, failure: &TaskFailure) {
         // Best effort: without it, a replay just takes longer to find the line.
         let _ =
-            SharedStore::open(&self.plan.folder, None).write_outcome(failure.task, true, failure);
+            SharedStore::open(&self.plan.work_dir, None).write_outcome(failure.task, true, failure);
         if let (Some(url), Some(s3)) = (&self.bucket, &self.s3) {
             // Best effort: the next job with this output tries again.
             let _ = s3.abort_all(&url.join(""));
@@ -176,7 +176,7 @@ fn complete_uploads<'a>(
     for upload in outputs.flat_map(|outputs| &outputs.uploads) {
         let sent = PendingUpload { id: upload.id.clone(), etags: upload.tags.clone() };
         s3.complete(&url.join(&upload.name), &sent).map_err(|e| {
-            JobError::Io(format!("{e}; does another job write to the same output?"))
+            JobError::Io(format!("{e}; another job may be writing to the same output"))
         })?;
     }
     Ok(())

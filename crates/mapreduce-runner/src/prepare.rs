@@ -119,7 +119,9 @@ pub fn prepare(request: &JobRequest, version: &str) -> Result<PreparedJob, JobEr
     request.job.validate()?;
     let names = || request.input.iter().chain([&request.output]);
     if let Some(bad) = names().find(|n| n.starts_with("s3://") && S3Url::parse(n).is_none()) {
-        return Err(JobError::Settings(format!("{bad:?} names no bucket: say s3://BUCKET/PREFIX")));
+        return Err(JobError::Settings(format!(
+            "{bad:?} has no bucket name: expected s3://BUCKET/PREFIX"
+        )));
     }
     let s3 = s3_client_for(names())?;
     let sources = resolve_inputs(request, s3.as_ref())?;
@@ -134,9 +136,10 @@ pub fn prepare(request: &JobRequest, version: &str) -> Result<PreparedJob, JobEr
     let id = format!("job_{now}_{:04}", std::process::id() % 10_000);
     let bucket = output.bucket.as_ref();
     let temporary = output.dir.join(TEMPORARY);
-    let work_dir = match request.remote && bucket.is_none() {
-        true => WorkDir::new_shared(&temporary, &id).map_err(io_error_at(&temporary))?,
-        false => WorkDir::from_path(&temporary),
+    let work_dir = if request.remote && bucket.is_none() {
+        WorkDir::new_shared(&temporary, &id).map_err(io_error_at(&temporary))?
+    } else {
+        WorkDir::from_path(&temporary)
     };
     work_dir.create().map_err(|e| JobError::Io(e.to_string()))?;
     work_dir.stage_files(&files).map_err(io_error_at(work_dir.path()))?;
@@ -149,7 +152,7 @@ pub fn prepare(request: &JobRequest, version: &str) -> Result<PreparedJob, JobEr
         splits,
         per_file,
         locale,
-        folder: path_to_string(work_dir.path())?,
+        work_dir: path_to_string(work_dir.path())?,
         bucket: bucket.map(S3Url::to_string),
         shared: bucket.filter(|_| request.remote).map(|place| place.join(TEMPORARY).to_string()),
     };
@@ -157,9 +160,9 @@ pub fn prepare(request: &JobRequest, version: &str) -> Result<PreparedJob, JobEr
     let here = SharedStore::Dir(work_dir.path().to_owned());
     here.write_plan(&plan).map_err(|e| JobError::Io(e.to_string()))?;
     if plan.shared.is_some() {
-        let brought =
+        let staged =
             shared.write_plan(&plan).and_then(|()| shared.upload_files(&work_dir.files_dir()));
-        brought.map_err(|e| JobError::Io(e.to_string()))?;
+        staged.map_err(|e| JobError::Io(e.to_string()))?;
     }
     let (output, bucket, _lock) = (output.dir, output.bucket, output.lock);
     Ok(PreparedJob { plan, work_dir, shared, s3, output, bucket, _lock })
@@ -167,7 +170,7 @@ pub fn prepare(request: &JobRequest, version: &str) -> Result<PreparedJob, JobEr
 
 pub(crate) fn path_to_string(path: &Path) -> Result<String, JobError> {
     let text = path.to_str().map(str::to_owned);
-    text.ok_or_else(|| JobError::Input(format!("{path:?}: a name that is not UTF-8 is not read")))
+    text.ok_or_else(|| JobError::Input(format!("{path:?}: file names must be valid UTF-8")))
 }
 
 /// Collects the listed files and those named in the commands, keyed by their names in a task's
@@ -181,11 +184,11 @@ fn collect_files(request: &JobRequest) -> Result<BTreeMap<PathBuf, PathBuf>, Job
         };
         let path = request.base.join(path);
         if !path.is_file() {
-            let reason = if path.is_dir() { "is a folder" } else { "is not there" };
+            let reason = if path.is_dir() { "is a directory" } else { "does not exist" };
             return Err(JobError::Settings(format!("files: {} {reason}", path.display())));
         }
         if !is_contained(&name) {
-            return Err(JobError::Settings(format!("files: {name:?} is no name of a file")));
+            return Err(JobError::Settings(format!("files: {name:?} is not a valid file name")));
         }
         named.insert(name, path);
     }
@@ -201,7 +204,8 @@ fn collect_files(request: &JobRequest) -> Result<BTreeMap<PathBuf, PathBuf>, Job
         if let Some(name) = own {
             let known = named.contains_key(&name.components().skip(1).collect::<PathBuf>());
             if !known && !request.base.join(name).exists() {
-                let reason = format!("{role}: {} is not there", request.base.join(name).display());
+                let reason =
+                    format!("{role}: {} does not exist", request.base.join(name).display());
                 return Err(JobError::Settings(reason));
             }
         }

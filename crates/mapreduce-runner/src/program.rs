@@ -112,10 +112,7 @@ impl Program<'_> {
     fn command(&self) -> Command {
         let (name, arguments) = self.args.split_first().map_or(("", &[][..]), |(n, a)| (n, a));
         let own: PathBuf = self.dir.join(name).components().collect();
-        let mut command = match own.is_file() {
-            true => Command::new(own),
-            false => Command::new(name),
-        };
+        let mut command = if own.is_file() { Command::new(own) } else { Command::new(name) };
         command.args(arguments);
         self.prepare(&mut command);
         command
@@ -189,7 +186,7 @@ impl Program<'_> {
                     Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                     Err(e) => {
                         break Err(retryable(
-                            &format!("reading what the {} prints", self.role),
+                            &format!("reading the output of the {}", self.role),
                             &e,
                         ));
                     }
@@ -211,7 +208,7 @@ impl Program<'_> {
             let end = match status {
                 _ if timed_out.load(Ordering::SeqCst) => {
                     let max = self.idle_timeout.unwrap_or_default().as_secs();
-                    format!("ended since it did not read, write or report anything for {max} s")
+                    format!("killed because it did not read, write or report anything for {max} s")
                 }
                 Ok(status) if status.success() => return Ok(stderr_output),
                 Ok(status) => describe_exit(status),
@@ -240,11 +237,11 @@ impl Program<'_> {
         let first = first.split(|byte| *byte == b'\n').next().unwrap_or_default();
         let hint = match (first.strip_prefix(b"#!"), e.kind()) {
             (Some(line), io::ErrorKind::NotFound) if line.ends_with(b"\r") => {
-                "its first line ends with CR LF: save it with LF, as Unix has it".into()
+                "its first line ends with CR LF: save it with Unix line endings (LF)".into()
             }
             (Some(line), io::ErrorKind::NotFound) => {
                 let line = String::from_utf8_lossy(line);
-                format!("its first line wants {:?}, which is not there", line.trim())
+                format!("its interpreter {:?} does not exist", line.trim())
             }
             (_, io::ErrorKind::NotFound) => {
                 "it is neither among the job's files nor in PATH".into()

@@ -174,7 +174,7 @@ impl RunIndex {
         let mut offsets = vec![0; bytes as usize];
         read(&mut offsets, end - bytes)?;
         if crc32c_concat(&[&offsets]) != sum {
-            return Err(corrupt_error("the list of its parts", end - bytes));
+            return Err(corrupt_error("the partition index", end - bytes));
         }
         let at = offsets.chunks_exact(8).map(|at| at.try_into().map_or(0, u64::from_le_bytes));
         Ok(RunIndex { runs, offsets: at.collect() })

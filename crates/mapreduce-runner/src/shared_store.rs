@@ -48,7 +48,7 @@ impl SharedStore {
 
     /// Opens a plan's shared storage.
     pub fn for_plan(plan: &Plan, s3: Option<&S3Client>) -> SharedStore {
-        SharedStore::open(plan.shared.as_ref().unwrap_or(&plan.folder), s3)
+        SharedStore::open(plan.shared.as_ref().unwrap_or(&plan.work_dir), s3)
     }
 
     fn read_bytes(&self, name: &str) -> io::Result<Vec<u8>> {
@@ -193,7 +193,7 @@ impl SharedStore {
 
     fn move_into(&self, inner: &str, name: &str, value: &Path) -> io::Result<()> {
         let SharedStore::Dir(dir) = self else {
-            return Err(io::Error::other("the job has no folder that its machines see"));
+            return Err(io::Error::other("the job has no directory that all its machines share"));
         };
         if WorkDir::is_shared(dir) {
             make_readable(value, 0o777)?;
@@ -302,12 +302,11 @@ pub(crate) fn list_files(dir: &Path) -> io::Result<Vec<(String, PathBuf)>> {
         let entry = entry?;
         let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
         // Do not follow symlinks, which may point to another user's files.
-        match entry.file_type()?.is_dir() {
-            true => {
-                let inner = list_files(&path)?.into_iter();
-                all.extend(inner.map(|(inner, path)| (format!("{name}/{inner}"), path)));
-            }
-            false => all.push((name, path)),
+        if entry.file_type()?.is_dir() {
+            let inner = list_files(&path)?.into_iter();
+            all.extend(inner.map(|(inner, path)| (format!("{name}/{inner}"), path)));
+        } else {
+            all.push((name, path))
         }
     }
     all.sort();

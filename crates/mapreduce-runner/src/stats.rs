@@ -64,11 +64,11 @@ pub fn load_summary(output: &str) -> Result<JobSummary, String> {
     };
     let found = match done {
         Some(done) if done.is_empty() => {
-            return Err(format!("{output}: its job has kept no times"));
+            return Err(format!("{output}: its job recorded no timings"));
         }
         Some(done) => done,
         None => fs::read(WorkDir::for_output(output).path().join(STATS_FILE))
-            .map_err(|e| format!("{output} has no job that is done, or runs: {e}"))?,
+            .map_err(|e| format!("{output} is not the output of a finished or running job: {e}"))?,
     };
     serde_json::from_slice(&found).map_err(|e| format!("{output}: its job's times: {e}"))
 }

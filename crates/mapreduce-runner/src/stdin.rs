@@ -94,8 +94,7 @@ impl StdinWriter<'_> {
         if self.retry.skip.binary_search(&self.lines).is_ok() {
             self.fed += line.len() as u64;
             let kept = append_line(&self.retry.skipped_path, line);
-            return kept
-                .map_err(|e| FeedError::Failed(retryable("keeping a line that is left out", &e)));
+            return kept.map_err(|e| FeedError::Failed(retryable("saving a skipped line", &e)));
         }
         self.write_all(line)?;
         if self.fed < self.stepwise_range.0 {

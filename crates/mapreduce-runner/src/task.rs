@@ -374,7 +374,7 @@ impl RunningAttempt<'_> {
         }
         let skipped_path = self.output_dir().join(SKIPPED_DIR).join(self.attempt.task.to_string());
         let retry = RetryHints {
-            failed_at: self.attempt.careful,
+            failed_at: self.attempt.failed_at,
             skip: self.attempt.skip.clone(),
             skipped_path,
         };
@@ -488,7 +488,7 @@ impl RunningAttempt<'_> {
     /// Stages the attempt's output, all or nothing. The job commits it when all tasks are done.
     fn stage_output(&self) -> Result<TaskOutputs, FailureCause> {
         let (name, output) = (self.name(), self.output_dir());
-        let failed = |e| retryable("putting the output in its place", &e);
+        let failed = |e| retryable("committing the output", &e);
         let Some((url, s3)) = self.context.plan.bucket.as_deref().zip(self.context.s3) else {
             self.context.shared.store_output(&name, &output).map_err(failed)?;
             return Ok(TaskOutputs { name, uploads: Vec::new() });

@@ -57,7 +57,7 @@ impl WorkDir {
 
     /// Returns a plan's working directory.
     pub fn for_plan(plan: &Plan) -> WorkDir {
-        WorkDir(plan.folder.clone().into())
+        WorkDir(plan.work_dir.clone().into())
     }
 
     /// Returns the path.
@@ -155,7 +155,7 @@ pub(crate) fn create_work_root() -> io::Result<()> {
             Ok(())
         }
         _ => Err(io::Error::other(format!(
-            "{} belongs to somebody else; name another folder with TMPDIR",
+            "{} belongs to another user; set TMPDIR to another directory",
             root.display()
         ))),
     }

@@ -192,18 +192,18 @@ impl JobSummary {
     fn find_stragglers(&self, all: &[&CompletedTask], found: &mut Vec<SlowCause>) {
         let median_ms =
             median_of(all.iter().map(|completed| completed.report.times.all_ms).collect());
-        let alone = all.len() == 1;
+        let is_only_task = all.len() == 1;
         for completed in all {
             let (task, times) = (completed.task, &completed.report.times);
             let ms = times.all_ms;
-            if ms < MIN_REPORTED_MS || (!alone && ms < STRAGGLER_FACTOR * median_ms) {
+            if ms < MIN_REPORTED_MS || (!is_only_task && ms < STRAGGLER_FACTOR * median_ms) {
                 continue;
             }
             let hot =
                 times.hot.as_ref().map(|hot| (hot, percent(hot.bytes, completed.report.read)));
             if let Some((hot, percent)) = hot.filter(|(_, percent)| *percent >= HOT_KEY_PERCENT) {
                 found.push(SlowCause::HotKey { task, key: hot.key.clone(), percent, ms });
-            } else if alone {
+            } else if is_only_task {
                 // A single task has no baseline.
             } else if Compression::from_path(&completed.input).is_some() {
                 found.push(SlowCause::Packed {
@@ -273,47 +273,51 @@ impl fmt::Display for SlowCause {
         match self {
             SlowCause::Packed { task, file, ms, usual_ms: median_ms } => write!(
                 f,
-                "{task} took {}, others {}: it read all of {file}, which is compressed and cannot be \
-                 cut; write it as several files",
+                "{task} took {}, others {}: it read all of {file}, which is compressed and \
+                 cannot be split; write it as several files",
                 seconds(*ms),
                 seconds(*median_ms)
             ),
             SlowCause::HotKey { task, key, percent, ms } => write!(
                 f,
-                "{task} took {}: {percent} % of its lines have the key {key:?}; a combiner makes them \
-                 fewer, a longer key spreads them",
+                "{task} took {}: {percent} % of its lines have the key {key:?}; add a combiner, \
+                 or use a longer key to spread them",
                 seconds(*ms)
             ),
             SlowCause::OneReducer { percent } => write!(
                 f,
-                "the only reducer took {percent} % of the time; with `reduces = 4`, say, several work \
-                 at once"
+                "the only reducer took {percent} % of the time; set `reduces = 4`, for example, \
+                 to run several in parallel"
             ),
             SlowCause::SlowNode { node, rate, usual: median } => write!(
                 f,
-                "{node} is slow: its maps read {} a second, those of others {}; `synod explain` looks \
-                 for the cause",
+                "{node} is slow: its maps read {} per second, those of other nodes {}; run \
+                 `synod explain` to find the cause",
                 mib(*rate),
                 mib(*median)
             ),
             SlowCause::Programs { of, percent } => {
                 let role = if *of == Phase::Map { "mapper" } else { "reducer" };
-                write!(f, "{percent} % of the tasks' time is the {role}'s: make it faster")
+                write!(
+                    f,
+                    "{percent} % of the tasks' time is spent in the {role}: optimize it first"
+                )
             }
             SlowCause::Input { percent } => write!(
                 f,
-                "the maps waited for their input {percent} % of the time: the disk, the network or the \
-                 store gives no more"
+                "the maps waited for their input {percent} % of the time: the disk, the network \
+                 or the object store is the bottleneck"
             ),
             SlowCause::Memory { maps, memory } => write!(
                 f,
-                "{maps} of the maps had too little memory to sort in one go; give them more `memory` than \
+                "{maps} of the maps had too little memory to sort in one pass; give them more \
+                 `memory` than \
                  {}, or a smaller `split`",
                 mib(*memory)
             ),
             SlowCause::Tiny { maps, usual_ms: median_ms } => write!(
                 f,
-                "{maps} maps took {} each, no longer than it takes to begin one; choose a larger `split`",
+                "{maps} maps took {} each, no longer than their startup; choose a larger `split`",
                 seconds(*median_ms)
             ),
             SlowCause::Late { task, ms, usual_ms: median_ms } => write!(
@@ -362,29 +366,29 @@ mod tests {
         let even = [on("a", 5_000), on("b", 5_100), on("c", 4_900)];
         assert_eq!(first(three(even.clone(), ["x", "y", "z"])), None);
         let late = [on("a", 5_000), on("a", 5_100), on("a", 14_900)];
-        let said = first(three(late.clone(), ["x", "y", "z.gz"])).expect("a cause");
+        let message = first(three(late.clone(), ["x", "y", "z.gz"])).expect("a cause");
         assert!(
-            said.starts_with("m-00002 took 14.9 s, others 5.1 s: it read all of z.gz"),
-            "{said}"
+            message.starts_with("m-00002 took 14.9 s, others 5.1 s: it read all of z.gz"),
+            "{message}"
         );
-        let said = first(three(late, ["x", "y", "z"])).expect("a cause");
-        assert!(said.contains("its input is harder"), "{said}");
+        let message = first(three(late, ["x", "y", "z"])).expect("a cause");
+        assert!(message.contains("its input is harder"), "{message}");
         let slow = [on("a", 500), on("b", 600), on("c", 3_000)];
-        let said = summary(three(slow, ["x", "y", "z"])).diagnose();
+        let message = summary(three(slow, ["x", "y", "z"])).diagnose();
         let rate =
             |found: &SlowCause| matches!(found, SlowCause::SlowNode { node, .. } if node == "c");
-        assert!(said.iter().any(rate), "{said:?}");
+        assert!(message.iter().any(rate), "{message:?}");
         let full = [TaskTimings { runs: 3, ..on("a", 900) }, on("a", 900), on("a", 900)];
-        let said = first(three(full, ["x", "y", "z"])).expect("a cause");
-        assert!(said.starts_with("1 of the maps had too little memory"), "{said}");
+        let message = first(three(full, ["x", "y", "z"])).expect("a cause");
+        assert!(message.starts_with("1 of the maps had too little memory"), "{message}");
         let hot = Some(HotKey { key: "the".into(), bytes: 60 << 20 });
-        let said =
+        let message =
             first(vec![ran("r-0", "", TaskTimings { hot, ..on("a", 50_000) })]).expect("a cause");
-        assert!(said.contains("60 % of its lines have the key \"the\""), "{said}");
-        let said = first(vec![ran("r-0", "", on("a", 50_000))]).expect("a cause");
-        assert!(said.starts_with("the only reducer took 83 %"), "{said}");
+        assert!(message.contains("60 % of its lines have the key \"the\""), "{message}");
+        let message = first(vec![ran("r-0", "", on("a", 50_000))]).expect("a cause");
+        assert!(message.starts_with("the only reducer took 83 %"), "{message}");
         let busy = TaskTimings { input_ms: 100, output_ms: 200, ..on("a", 2_000) };
-        let said = first(three([busy.clone(), busy.clone(), busy], ["x"; 3])).expect("a cause");
-        assert!(said.starts_with("85 % of the tasks' time is the mapper's"), "{said}");
+        let message = first(three([busy.clone(), busy.clone(), busy], ["x"; 3])).expect("a cause");
+        assert!(message.starts_with("85 % of the tasks' time is spent in the mapper"), "{message}");
     }
 }

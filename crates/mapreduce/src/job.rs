@@ -98,24 +98,28 @@ impl Job {
             return invalid(format!("reduces = {}: at most {REDUCES_MAX}", self.reduces));
         }
         if self.reduces == 0 && !(self.reducer.is_empty() && self.combiner.is_empty()) {
-            return invalid("reduces = 0: then there is no reducer and no combiner".into());
+            return invalid(
+                "reduces = 0: a map-only job cannot have a reducer or a combiner".into(),
+            );
         }
         if self.keys.fields == 0 || [b'\r', b'\n'].contains(&self.keys.separator) {
-            return invalid("a key has one field at least, and no separator ends a line".into());
+            return invalid(
+                "a key needs at least one field, and a separator cannot be a newline".into(),
+            );
         }
         if self.attempts == 0 || self.attempts > ATTEMPTS_MAX {
             return invalid(format!("attempts = {}: 1 to {ATTEMPTS_MAX}", self.attempts));
         }
         if self.memory < MEMORY_MIN {
-            return invalid(format!("memory: a task needs {} MiB at least", MEMORY_MIN >> 20));
+            return invalid(format!("memory: a task needs at least {} MiB", MEMORY_MIN >> 20));
         }
         let programs = [&self.mapper, &self.combiner, &self.reducer];
         let args = programs.into_iter().flatten().chain(self.env.keys()).chain(self.env.values());
         if args.into_iter().any(|word| word.contains('\0')) {
-            return invalid("no program can be given a zero byte".into());
+            return invalid("commands and variables cannot contain a NUL byte".into());
         }
         if let Some(name) = self.env.keys().find(|name| name.is_empty() || name.contains('=')) {
-            return invalid(format!("env: {name:?} is no name of a variable"));
+            return invalid(format!("env: {name:?} is not a valid variable name"));
         }
         Ok(())
     }
@@ -138,7 +142,8 @@ pub struct Plan {
     /// The submitter's locale and time zone, which affect how programs sort and print.
     pub locale: BTreeMap<String, String>,
     /// The run's working directory.
-    pub folder: String,
+    #[serde(rename = "folder")]
+    pub work_dir: String,
     /// The output location if it is in a bucket: `s3://BUCKET/PREFIX`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<String>,
@@ -162,21 +167,21 @@ mod tests {
     fn validation_names_the_invalid_field() {
         let good = Job { name: "count".into(), ..Job::default() };
         assert_eq!(good.validate(), Ok(()));
-        type Spoil = fn(&mut Job);
-        let invalid: [(&str, Spoil); 9] = [
+        type Mutation = fn(&mut Job);
+        let invalid: [(&str, Mutation); 9] = [
             ("one field", |job| job.keys.fields = 0),
             ("name", |job| job.name = "a b".into()),
             ("reduces = 10001", |job| job.reduces = 10_001),
-            ("no combiner", |job| (job.reduces, job.combiner) = (0, vec!["cat".into()])),
+            ("map-only job", |job| (job.reduces, job.combiner) = (0, vec!["cat".into()])),
             ("attempts = 0", |job| job.attempts = 0),
             ("memory", |job| job.memory = 1),
-            ("zero byte", |job| job.mapper = vec!["\0".into()]),
+            ("NUL byte", |job| job.mapper = vec!["\0".into()]),
             ("variable", |job| drop(job.env.insert("A=B".into(), String::new()))),
             ("name \"\"", |job| job.name.clear()),
         ];
-        for (wanted, spoil) in invalid {
+        for (wanted, mutate) in invalid {
             let mut job = good.clone();
-            spoil(&mut job);
+            mutate(&mut job);
             let InvalidJob(message) = job.validate().expect_err(wanted);
             assert!(message.contains(wanted), "{message}");
         }

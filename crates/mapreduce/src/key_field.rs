@@ -90,7 +90,12 @@ fn encode_number(text: &[u8], out: &mut Vec<u8>) {
 
 /// Parses `sort` options. Only `-k`, `-n` and `-r` are accepted.
 pub fn parse_fields(options: &str) -> Result<Vec<KeyField>, String> {
-    let bad = || format!("{options:?}: say -k1,1 -k2,2nr, as sort takes it; n and r are known");
+    let bad = || {
+        format!(
+            "{options:?}: expected sort options such as -k1,1 -k2,2nr; the flags n and r are \
+             supported"
+        )
+    };
     let (mut fields, mut all) = (Vec::new(), KeyField { begin: (1, 1), ..KeyField::default() });
     let mut args = options.split_whitespace();
     while let Some(word) = args.next() {

@@ -161,7 +161,7 @@ pub fn plan_splits(
 ) -> Result<Vec<InputSplit>, String> {
     if sources.len() > FILES_MAX {
         return Err(format!(
-            "the input has {} files; a job reads at most {FILES_MAX}: put them together, for \
+            "the input has {} files; a job reads at most {FILES_MAX}: concatenate them, for \
              example with cat",
             sources.len()
         ));

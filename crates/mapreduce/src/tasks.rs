@@ -58,7 +58,7 @@ impl FromStr for TaskId {
             _ => None,
         };
         let task = kind.zip(number.parse().ok()).map(|(kind, number)| TaskId { kind, number });
-        task.ok_or_else(|| format!("{text:?} is no task, such as m-00017 or r-00003"))
+        task.ok_or_else(|| format!("{text:?} is not a task ID such as m-00017 or r-00003"))
     }
 }
 
@@ -71,8 +71,8 @@ pub struct Attempt {
     pub number: u32,
     /// The input offset at which the previous attempt failed. Around this offset, lines are fed one
     /// at a time to identify the bad record.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub careful: Option<u64>,
+    #[serde(rename = "careful", default, skip_serializing_if = "Option::is_none")]
+    pub failed_at: Option<u64>,
     /// The 1-based numbers of lines to skip, on which earlier attempts failed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skip: Vec<u64>,
@@ -101,7 +101,7 @@ struct AttemptHistory {
     skip: Vec<u64>,
     /// The number of failures up to the last skipped line. They do not count toward the attempt
     /// limit.
-    forgiven: usize,
+    uncounted_failures: usize,
 }
 
 /// A running attempt's progress.
@@ -175,12 +175,12 @@ impl TaskTracker {
         let history = self.history.entry(task).or_default();
         let number = history.started;
         history.started += 1;
-        let careful = history.failures.last().and_then(|last| match last.cause {
+        let failed_at = history.failures.last().and_then(|last| match last.cause {
             FailureCause::Program(ref program_failure) => Some(program_failure.fed),
             _ => None,
         });
         self.running.insert((task, number), AttemptProgress::default());
-        Attempt { task, number, careful, skip: history.skip.clone() }
+        Attempt { task, number, failed_at, skip: history.skip.clone() }
     }
 
     /// Records an attempt's outcome.
@@ -222,9 +222,9 @@ impl TaskTracker {
             self.skips_left -= 1;
             history.skip.push(line);
             history.skip.sort_unstable();
-            (history.forgiven, is_fatal) = (history.failures.len(), false);
+            (history.uncounted_failures, is_fatal) = (history.failures.len(), false);
         }
-        let own = &history.failures[history.forgiven..];
+        let own = &history.failures[history.uncounted_failures..];
         let own = own.iter().filter(|failure| !is_lost(failure)).count();
         if is_fatal || own >= self.attempts as usize {
             self.failed.get_or_insert(Box::new(failure));
@@ -306,7 +306,7 @@ mod tests {
 
     fn begun(tasks: &mut TaskTracker) -> Vec<String> {
         let name = |a: Attempt| {
-            format!("{}.{}{}", a.task, a.number, if a.careful.is_some() { "!" } else { "" })
+            format!("{}.{}{}", a.task, a.number, if a.failed_at.is_some() { "!" } else { "" })
         };
         std::iter::from_fn(|| tasks.start_next()).map(name).collect()
     }
@@ -318,7 +318,7 @@ mod tests {
         outcome: Result<TaskReport, TaskFailure>,
     ) {
         let number = tasks.history[&task].started - 1;
-        let attempt = Attempt { task, number, careful: None, skip: Vec::new() };
+        let attempt = Attempt { task, number, failed_at: None, skip: Vec::new() };
         tasks.record_outcome(&attempt, outcome);
     }
 

@@ -15,7 +15,7 @@ pub const PASSWORD_VARIABLE: &str = "SYNOD_PASSWORD";
 /// Default endpoints: those of a `synod up` cluster.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379";
 
-/// Settings of all commands that ask a cluster.
+/// Settings of all commands that connect to a cluster.
 #[derive(Args, Clone, Default)]
 pub struct AccessArgs {
     /// Authenticate with a certificate made from this cluster file, as root unless --user is given
@@ -41,7 +41,7 @@ pub struct AccessArgs {
     user: Option<String>,
 }
 
-/// The cluster that a program of its own works for.
+/// The cluster that a standalone program connects to.
 #[derive(Args)]
 pub struct MembersArgs {
     /// Comma-separated addresses of cluster members; a subset is enough
@@ -53,7 +53,7 @@ pub struct MembersArgs {
         value_name = "HOST:PORT"
     )]
     pub endpoints: Vec<String>,
-    /// How they are asked.
+    /// TLS and authentication.
     #[command(flatten)]
     pub access: AccessArgs,
 }
@@ -78,12 +78,12 @@ impl AccessArgs {
         }
         let own = self.client_cert();
         if own.is_none() && (self.own_cert.is_some() || self.own_key.is_some()) {
-            return Err("--cert and --key go together".into());
+            return Err("--cert and --key must be given together".into());
         }
         // The cluster file also contains the CA certificate, for use with `--cert`.
         match self.cacert.as_ref().or(self.cluster_file.as_ref()) {
             Some(ca) => access = access.with_tls(ca, own).map_err(|e| e.to_string())?,
-            None if own.is_some() => return Err("--cert needs --cacert beside it".into()),
+            None if own.is_some() => return Err("--cert requires --cacert".into()),
             None => {}
         }
         let Some(user) = &self.user else { return Ok(access) };
@@ -92,7 +92,7 @@ impl AccessArgs {
             None => (&user[..], std::env::var(PASSWORD_VARIABLE).unwrap_or_default()),
         };
         if name.is_empty() || password.is_empty() {
-            return Err(format!("--user {name} needs a password: put it into {PASSWORD_VARIABLE}"));
+            return Err(format!("--user {name} needs a password: set {PASSWORD_VARIABLE}"));
         }
         Ok(access.with_user(name, &password))
     }
@@ -111,26 +111,27 @@ pub fn has_explicit_endpoints() -> bool {
 pub fn hint_for(failure: &str) -> Option<&'static str> {
     if failure.contains(synod_client::NO_GRPC) || failure.contains("does not speak HTTP") {
         return Some(
-            "for TLS name the cluster's file with --cluster-file, or its authority with --cacert",
+            "for TLS, pass the cluster file with --cluster-file, or the CA certificate with \
+             --cacert",
         );
     }
     if failure.contains(synod_client::WENT_AWAY) {
-        return Some("it is not known whether it was done: look, or try again");
+        return Some("the request may or may not have been applied: check, or retry");
     }
     if failure.contains("user name is empty") {
-        return Some(
-            "the cluster has users: name one with --user, or show a certificate with --cert",
-        );
+        return Some("authentication is enabled: pass --user, or a client certificate with --cert");
     }
     if failure == "etcdserver: permission denied" {
         return Some(
-            "ask as a user whose role has a right on these keys, or give it one (`synod role`)",
+            "use a user whose role has access to these keys, or grant that access (`synod role`)",
         );
     }
-    failure.contains("no endpoint answers").then(|| match has_explicit_endpoints() {
-        true => "do the nodes run, and does this machine reach them at these addresses?",
-        false => {
-            "name your cluster with --endpoints HOST:PORT or SYNOD_ENDPOINTS, or start one here with \
+    failure.contains("no endpoint answers").then(|| {
+        if has_explicit_endpoints() {
+            "check that the nodes are running and reachable at these addresses"
+        } else {
+            "set the cluster's address with --endpoints HOST:PORT or SYNOD_ENDPOINTS, or start a \
+             local cluster with \
              `synod up`"
         }
     })

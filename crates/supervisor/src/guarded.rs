@@ -62,7 +62,7 @@ pub async fn run_until(
     tokio::pin!(in_doubt, stop);
     // This process may have been paused since it acquired the resource.
     if let Ok(why) = tokio::time::timeout(Duration::ZERO, in_doubt.as_mut()).await {
-        return Ok(CommandEnd::Lost(format!("nothing was begun: {why}")));
+        return Ok(CommandEnd::Lost(format!("the command was not started: {why}")));
     }
     let Some((program, args)) = command.split_first() else {
         print::out(&resource.message);
@@ -102,7 +102,7 @@ pub async fn run_until(
                 };
                 held.program.kill_remaining();
                 if let Some(why) = lost {
-                    return Ok(CommandEnd::Lost(format!("what {program} had started was killed: {why}")));
+                    return Ok(CommandEnd::Lost(format!("the child processes of {program} were killed: {why}")));
                 }
                 return Ok(match stop_reason {
                     // If a termination signal arrived as well, this process should exit too.
@@ -153,7 +153,9 @@ impl From<String> for StartError {
 impl StartError {
     fn from_io(program: &str, e: &std::io::Error) -> StartError {
         if e.kind() == ErrorKind::TimedOut {
-            return StartError::Lost(format!("{program} was not begun: it was too late for it"));
+            return StartError::Lost(format!(
+                "{program} was not started: the session's deadline had passed"
+            ));
         }
         StartError::Spawn { code: exit_code_of(e), why: format!("cannot run {program}: {e}") }
     }
@@ -278,7 +280,7 @@ impl GuardedCommand {
         match tokio::time::timeout(Duration::ZERO, in_doubt).await {
             Ok(why) => Some(why),
             Err(_) if self.watchdog.has_killed().await => {
-                Some("its watchdog did not hear in time that it may go on".to_owned())
+                Some("its watchdog's deadline was not renewed in time".to_owned())
             }
             Err(_) => None,
         }

@@ -271,7 +271,8 @@ impl FromStr for Check {
     fn from_str(text: &str) -> Outcome<Check> {
         let bad = || {
             format!(
-                "{text:?} is no check: tcp:HOST:PORT, http://HOST:PORT/PATH, exec:COMMAND or ttl:SECONDS"
+                "{text:?} is not a valid check: use tcp:HOST:PORT, http://HOST:PORT/PATH, \
+                 exec:COMMAND or ttl:SECONDS"
             )
         };
         if let Some(rest) = text.strip_prefix("http://") {
@@ -289,7 +290,7 @@ impl FromStr for Check {
                 }
                 _ => Err(bad()),
             },
-            Some(("https", _)) => Err("checks over https are not built: use exec:curl".into()),
+            Some(("https", _)) => Err("https checks are not supported: use exec:curl".into()),
             _ => Err(bad()),
         }
     }
@@ -325,7 +326,7 @@ impl Check {
                     CheckRules::Consul { .. } if !message.is_empty() => CheckPass::Warning(message),
                     _ => CheckPass::All,
                 }),
-                None => Err("nobody can report here".into()),
+                None => Err("ttl checks are not supported here".into()),
             },
             Check::Tcp(at) => TcpStream::connect(at)
                 .await
@@ -367,12 +368,12 @@ async fn check_http(
             ) => {
                 let next = resolve_redirect(&authority, &path, location);
                 (authority, path) =
-                    next.ok_or(format!("{message}, to a place that is not http://"))?;
+                    next.ok_or(format!("{message}, to a URL that is not http://"))?;
             }
             _ => return Err(message),
         }
     }
-    Err(format!("http://{authority}{path}: it is the last of {REDIRECTS_MAX} redirects"))
+    Err(format!("http://{authority}{path}: stopped after {REDIRECTS_MAX} redirects"))
 }
 
 /// Resolves a redirect's location to an authority and a path.

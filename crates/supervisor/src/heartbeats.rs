@@ -122,9 +122,10 @@ impl HealthReports {
             return Err("it has not reported yet".into());
         };
         if !report.healthy {
-            return Err(match report.why.is_empty() {
-                true => "it reports that it is unhealthy".into(),
-                false => format!("it reports: {}", report.why),
+            return Err(if report.why.is_empty() {
+                "it reports that it is unhealthy".into()
+            } else {
+                format!("it reports: {}", report.why)
             });
         }
         let message = report.why.clone();

@@ -76,9 +76,10 @@ fn track_origins() {
             let bit = 1 << signal.as_raw();
             let note = move |info: &libc::siginfo_t| {
                 // `si_code` is positive only for signals sent by the kernel.
-                match info.si_code > 0 {
-                    true => FROM_TERMINAL.fetch_or(bit, Ordering::Relaxed),
-                    false => FROM_TERMINAL.fetch_and(!bit, Ordering::Relaxed),
+                if info.si_code > 0 {
+                    FROM_TERMINAL.fetch_or(bit, Ordering::Relaxed)
+                } else {
+                    FROM_TERMINAL.fetch_and(!bit, Ordering::Relaxed)
                 };
             };
             // SAFETY: the handler only updates an atomic, which is async-signal-safe. If

@@ -56,7 +56,7 @@ impl WatchdogArgs {
                     // If the watchdog itself was paused, newer deadlines may be in the pipe.
                     let open = input.drain(|pipe, bytes| Ok(rustix::io::read(pipe, bytes)?));
                     if input.is_expired() {
-                        break "its holder has not said in time that it may go on";
+                        break "its holder did not renew the deadline in time";
                     }
                     open
                 }
@@ -97,7 +97,8 @@ impl HolderInput {
     fn from_stdin() -> Outcome<HolderInput> {
         let stdin = std::io::stdin().as_fd().try_clone_to_owned();
         let pipe = stdin.and_then(Receiver::from_owned_fd);
-        let pipe = pipe.map_err(|e| format!("a watchdog is told by a pipe: {e}"))?;
+        let pipe =
+            pipe.map_err(|e| format!("the watchdog's standard input must be a pipe: {e}"))?;
         Ok(HolderInput { pipe, partial: Vec::new(), deadline: None, pid: None })
     }
 
@@ -210,10 +211,7 @@ impl Watchdog {
             () = doubt => {}
             status = self.process.exited() => {
                 self.has_killed |= status.is_ok_and(|s| s.success());
-                match self.has_killed {
-                    true => tokio::time::sleep(UPDATE_INTERVAL_MIN).await,
-                    false => self.replace(session).await,
-                }
+                if self.has_killed { tokio::time::sleep(UPDATE_INTERVAL_MIN).await } else { self.replace(session).await }
             }
         }
     }
@@ -221,7 +219,7 @@ impl Watchdog {
     async fn replace(&mut self, session: Option<&Session>) {
         match Watchdog::start(session) {
             Ok(mut next) => {
-                print::note("the watchdog has ended: another takes its place");
+                print::note("the watchdog exited; starting a new one");
                 next.pid = self.pid;
                 if let Some(pid) = self.pid {
                     next.send(&PidLine::new(pid.as_raw_pid()).0);
@@ -229,7 +227,9 @@ impl Watchdog {
                 *self = next;
             }
             Err(e) => {
-                print::note(&format!("the watchdog has ended, and so must the command: {e}"));
+                print::note(&format!(
+                    "the watchdog exited and cannot be restarted, so the command is killed: {e}"
+                ));
                 if let Some(pid) = self.pid {
                     kill_tree(pid);
                 }

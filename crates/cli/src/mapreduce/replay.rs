@@ -21,7 +21,7 @@ pub fn run(output: &str, task: TaskId, input: bool) -> Outcome {
         .read_plan()
         .map_err(|e| format!("{output} has no job that has failed, or runs: {e}"))?;
     dir.restage_files().map_err(|e| format!("the job's files: {e}"))?;
-    let careful =
+    let failed_at =
         here.read_outcome::<TaskFailure>(task, true).ok().and_then(|failure| match failure.cause {
             FailureCause::Program(broken) => Some(broken.fed),
             _ => None,
@@ -53,6 +53,6 @@ pub fn run(output: &str, task: TaskId, input: bool) -> Outcome {
         done => done.map_err(|e| FailureCause::Other { error: format!("printing: {e}") }),
     };
     let what = if input { ReplayStream::Input } else { ReplayStream::Output };
-    let attempt = Attempt { task, number: 0, careful, skip: Vec::new() };
+    let attempt = Attempt { task, number: 0, failed_at, skip: Vec::new() };
     site.replay(&attempt, what, &mut print).map_err(|failure| format_failure(&plan, &failure))
 }

@@ -441,7 +441,7 @@ class Task:
         def watch() -> None:
             while quiet and not over.wait(0.5):
                 if time.monotonic() - last[0] > quiet:
-                    what = "ended since it did not read, write or report anything for"
+                    what = "killed because it did not read, write or report anything for"
                     errors.append(TimeoutError(f"{what} {quiet} s"))
                     return end()
 

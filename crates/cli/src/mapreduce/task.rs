@@ -89,7 +89,7 @@ pub fn run(location: &str, round: u32) -> Outcome {
     };
     let work =
         std::env::current_dir().map_err(|e| format!("the task's folder: {e}"))?.join(WORK_DIR);
-    plan.folder = work.display().to_string();
+    plan.work_dir = work.display().to_string();
     shared.fetch_files(&WorkDir::from_path(&work)).map_err(|e| format!("the job's files: {e}"))?;
     let s3 = match s3 {
         None => {

@@ -29,8 +29,9 @@ pub(crate) struct RunManifest {
     pub task: u32,
     pub token: i64,
     pub grant: Grant,
-    /// The keeper's PID.
-    pub keeper: i32,
+    /// The shim's PID.
+    #[serde(rename = "keeper")]
+    pub shim_pid: i32,
 }
 
 impl RunManifest {
@@ -53,7 +54,7 @@ pub(crate) fn clean_run_dir(dir: &Path) {
     }
 }
 
-/// Adoptable tasks and their keepers, by run name.
+/// Adoptable tasks and their shims, by run name.
 pub(crate) type AdoptableRuns = BTreeMap<String, (RunManifest, ShimHandle)>;
 
 /// Finds the tasks in a node's directory that are running or whose end is unreported.
@@ -64,7 +65,7 @@ pub(crate) fn find(dir: &Path) -> AdoptableRuns {
         let Ok(text) = fs::read(dir.join(MANIFEST_FILE)) else { continue };
         let manifest = serde_json::from_slice::<RunManifest>(&text).ok();
         match manifest
-            .and_then(|manifest| Some((ShimHandle::find(&dir, manifest.keeper)?, manifest)))
+            .and_then(|manifest| Some((ShimHandle::find(&dir, manifest.shim_pid)?, manifest)))
         {
             Some((shim, manifest)) => {
                 runs.insert(

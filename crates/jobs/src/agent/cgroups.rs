@@ -44,8 +44,8 @@ impl Enforcement {
                 "memory, cores and processes of each task are limited by control groups"
             }
             Enforcement::Unlimited => {
-                "tasks are not held to the memory and cores that they ask for: this process may \
-                 not make control groups"
+                "memory and CPU limits of tasks are not enforced: this process may not create \
+                 control groups"
             }
         }
     }

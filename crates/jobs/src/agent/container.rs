@@ -68,7 +68,7 @@ impl ContainerSupport {
     ) -> Result<ContainerSupport, String> {
         let cgroups = match (cgroups.level(), cgroups.name()) {
             (Enforcement::CgroupV1 | Enforcement::CgroupV2, Some(name)) => name,
-            _ => return Err("this process may not make control groups".into()),
+            _ => return Err("this process may not create control groups".into()),
         };
         let images = ImageCache::open(&dir.join(IMAGES_DIR)).map_err(|e| e.to_string())?;
         let runtime = ContainerRuntime::detect(&dir.join(RUNTIME_DIR), &cgroups, adopted).await?;
@@ -114,7 +114,7 @@ impl Prepared {
                 return Prepared::Abort(Ok(match command {
                     Some(TaskCommand::Stop(why)) => {
                         *stop_reason = Some(why);
-                        let error = "it was to end before its image was here".into();
+                        let error = "it was stopped while its image was being pulled".into();
                         let end = RunEnd::NotStarted { error };
                         Some(RunOutcome::Ended { end, stderr: String::new() })
                     }
@@ -153,12 +153,12 @@ impl Container {
         let Some(image) = &job.image else { return Ok(None) };
         let containers = shared.containers.as_ref().ok_or("this node cannot run images")?;
         let failed = |why: String| format!("image {}: {why}", image.name);
-        let digest = image.digest.as_ref().ok_or("nobody has looked which image it is")?;
+        let digest = image.digest.as_ref().ok_or("the image has not been resolved to a digest")?;
         let (client, local_node) = (shared.client.clone(), shared.settings.name.clone());
         let registry = async move { Registry::discover(&client, &local_node).await };
         let files = containers.images.get(digest, registry).await.map_err(failed)?;
-        let name = spec.folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let dir = bundle_dir(&spec.folder);
+        let name = spec.dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let dir = bundle_dir(&spec.dir);
         let mut env: BTreeMap<String, String> = std::mem::take(&mut spec.env);
         let is_explicit =
             |name: &String| job.env.contains_key(name) || job.env_from.contains_key(name);
@@ -197,7 +197,7 @@ impl Container {
         spec.command = contain.chain(paths).chain(start).collect();
         spec.env = env;
         // The runtime moves only the container's process into the cgroups.
-        spec.entrances = Vec::new();
+        spec.procs_files = Vec::new();
         spec.stop_signal = spec.stop_signal.or(files.config.stop_signal());
         spec.pid_file = Some(ContainerRuntime::pid_file(&dir));
         let (runtime, image) = (containers.runtime.clone(), image.name.clone());

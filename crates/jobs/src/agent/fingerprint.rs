@@ -50,9 +50,7 @@ async fn detect_gpus() -> Vec<Gpu> {
         Ok(Ok(output)) if output.status.success() => output,
         Ok(Err(e)) if e.kind() == std::io::ErrorKind::NotFound => return Vec::new(),
         _ => {
-            tracing::warn!(
-                "nvidia-smi does not tell of GPUs: jobs get none here, unless job-offer names them"
-            );
+            tracing::warn!("nvidia-smi reported no GPUs; set job-offer to offer some");
             return Vec::new();
         }
     };

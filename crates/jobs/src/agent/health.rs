@@ -17,7 +17,7 @@ pub(crate) const RECOVERY_TIME: Duration = Duration::from_secs(60);
 const STOP_ATTEMPTS_MAX: usize = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Keeps disk space free for the keepers, which write task output, and sends the node's state once it
+/// Keeps disk space free for the shims, which write task output, and sends the node's state once it
 /// is known and at each change. Runs until dropped.
 pub(crate) async fn monitor(
     dir: PathBuf,
@@ -70,7 +70,7 @@ pub(crate) async fn record_stop(client: Client, node: String, session: i64, stop
         match try_record_stop(&client, &node, session, state).await {
             Ok(true) => return,
             Ok(false) => {}
-            Err(e) => tracing::debug!(error = %e, "cannot record that this node stops"),
+            Err(e) => tracing::debug!(error = %e, "cannot record this node's shutdown"),
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

@@ -30,7 +30,7 @@ pub(crate) async fn complete(
     if job.image.is_some() || !job.needs_volume_support() {
         return Ok(());
     }
-    let work = spec.folder.join(WORK_DIR);
+    let work = spec.dir.join(WORK_DIR);
     let data: Vec<PathBuf> = spec.volumes.iter().map(|dir| dir.join(DATA_DIR)).collect();
     if let Some(user) = &job.user {
         let dirs = data.iter().chain([&work]).cloned().collect();
@@ -64,14 +64,16 @@ async fn read_env(shared: &AgentContext, job: &Job) -> Result<BTreeMap<String, S
     for (name, file) in &job.env_from {
         let describe = |why: String| format!("{name}: the cluster's file {file:?} {why}");
         let node = shared.session.files().get(file).await;
-        let node = node.map_err(|e| describe(format!("was not read: {e}")))?;
+        let node = node.map_err(|e| describe(format!("cannot be read: {e}")))?;
         let node = node.ok_or_else(|| {
-            describe(format!("is not there; `synod file set {file} VALUE --parents` makes it"))
+            describe(format!(
+                "does not exist; create it with `synod file set {file} VALUE --parents`"
+            ))
         })?;
         let value = String::from_utf8(node.contents.to_vec());
         let value = value.map_err(|_| describe("is not UTF-8".into()))?;
         if value.contains('\0') {
-            return Err(describe("has a zero byte, which no variable can have".into()));
+            return Err(describe("contains a NUL byte, which a variable cannot hold".into()));
         }
         // Editors add a trailing newline.
         let value = value.strip_suffix('\n').unwrap_or(&value);

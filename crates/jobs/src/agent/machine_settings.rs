@@ -58,7 +58,7 @@ impl MachineSettings {
             Some(("gpus", value)) => add_gpus(self.gpus.get_or_insert_default(), value)?,
             _ => {
                 return Err(format!(
-                    "{part:?} is not known: say cores=8, memory=32GiB, disk=100GiB, \
+                    "{part:?} is not a known resource: use cores=8, memory=32GiB, disk=100GiB, \
                      bandwidth=1Gbit, ports=23000-26999 or gpus=4xV100:16GiB"
                 ));
             }
@@ -74,12 +74,13 @@ impl MachineSettings {
             return Err(format!("{name}: a value has at most {VALUE_BYTES_MAX} bytes"));
         }
         if BUILTIN_ATTRIBUTES.contains(&name) {
-            return Err(format!("{name:?} is what the node says of itself: take another name"));
+            return Err(format!("{name:?} is a built-in attribute: choose another name"));
         }
         self.attributes.insert(name.into(), value.into());
-        match self.attributes.len() > ATTRIBUTES_MAX {
-            true => Err(format!("a node has at most {ATTRIBUTES_MAX}")),
-            false => Ok(()),
+        if self.attributes.len() > ATTRIBUTES_MAX {
+            Err(format!("a node has at most {ATTRIBUTES_MAX} attributes"))
+        } else {
+            Ok(())
         }
     }
 }
@@ -90,7 +91,7 @@ fn ports(text: &str) -> Result<(u16, u16), String> {
         .and_then(|(first, last)| Some((first.parse::<u16>().ok()?, last.parse::<u16>().ok()?)));
     range
         .filter(|(first, last)| *first > 0 && first <= last)
-        .ok_or_else(|| format!("ports={text}: a first and a last one are taken, as 23000-26999"))
+        .ok_or_else(|| format!("ports={text}: expected a range such as 23000-26999"))
 }
 
 /// Parses `[COUNTx]MODEL[:MEMORY]`. The GPUs get the IDs 0, 1, 2 and so on.
@@ -102,7 +103,9 @@ fn add_gpus(all: &mut Vec<Gpu>, text: &str) -> Result<(), String> {
         None => (rest, 0),
     };
     if model.is_empty() || count == 0 || all.len().saturating_add(count) > GPUS_MAX as usize {
-        return Err(format!("gpus={text}: say [COUNTx]MODEL[:MEMORY], {GPUS_MAX} GPUs at most"));
+        return Err(format!(
+            "gpus={text}: expected [COUNTx]MODEL[:MEMORY], with at most {GPUS_MAX} GPUs"
+        ));
     }
     for _ in 0..count {
         let id = all.len().to_string();
@@ -133,13 +136,13 @@ mod tests {
             Ok(Some(Vec::new()))
         );
         for (offer, attributes, wanted) in [
-            ("cpu=8", "", "job-offer: \"cpu=8\" is not known"),
+            ("cpu=8", "", "job-offer: \"cpu=8\" is not a known resource"),
             ("memory=lots", "", "no amount"),
             ("ports=9-1", "", "ports=9-1"),
             ("gpus=0xV100", "", "gpus=0xV100"),
-            ("gpus=65xV100", "", "64 GPUs at most"),
+            ("gpus=65xV100", "", "at most 64 GPUs"),
             ("", "rack", "job-attributes: \"rack\""),
-            ("", "os=plan9", "take another name"),
+            ("", "os=plan9", "choose another name"),
         ] {
             let why = MachineSettings::parse(offer, attributes).expect_err(wanted);
             assert!(why.contains(wanted), "{why}");

@@ -1,4 +1,4 @@
-//! Ties a container to its main process, and that process to the keeper.
+//! Ties a container to its main process, and that process to the shim.
 //!
 //! Without a PID namespace, the kernel does not end a container with its main process. The runtime
 //! waits for whatever still holds the container's output, and the task would count as running.
@@ -48,8 +48,8 @@ mod tests {
 
     #[tokio::test]
     async fn leftover_child_does_not_keep_the_runtime_running() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let file = folder.path().join("pid");
+        let dir = tempfile::tempdir().expect("a folder");
+        let file = dir.path().join("pid");
         // Like runc, this reaps the main process, waits for the leftover, and passes on the exit code.
         let script = "sleep 60 & left=$!; sh -c 'echo $$ > $0; exit 3' $0; code=$?; \
                       wait $left; [ $? = 137 ] && exit $code";

@@ -143,7 +143,7 @@ impl EvictableCache for OutputCache {
             for stream in [OutputStream::Stdout, OutputStream::Stderr] {
                 let mut starts = file_offsets(&dir, stream).unwrap_or_default();
                 if may_be_running(&dir) {
-                    // Its keeper writes to the last file.
+                    // Its shim writes to the last file.
                     starts.pop();
                 }
                 let files = starts.into_iter().map(|start| file_path(&dir, stream, start));
@@ -165,7 +165,7 @@ impl EvictableCache for OutputCache {
     }
 }
 
-/// Returns whether the task in `dir` may still be running. Its keeper's socket is removed only
+/// Returns whether the task in `dir` may still be running. Its shim's socket is removed only
 /// after it ends.
 pub(crate) fn may_be_running(dir: &Path) -> bool {
     dir.join(crate::agent::shim::SOCKET).try_exists().unwrap_or(true)

@@ -91,10 +91,10 @@ impl ProcessTree {
 }
 
 impl Reading {
-    /// Measures the descendants of a task's keeper.
-    pub fn of_descendants(keeper: i32, tree: &ProcessTree) -> Reading {
-        let pids = tree.descendants(keeper);
-        let mut reading = Reading::of_processes(keeper, &pids);
+    /// Measures the descendants of a task's shim.
+    pub fn of_descendants(shim_pid: i32, tree: &ProcessTree) -> Reading {
+        let pids = tree.descendants(shim_pid);
+        let mut reading = Reading::of_processes(shim_pid, &pids);
         reading.waiting_us = waiting_by_thread(&pids);
         let resident = |pid: &i32| number_after(&read(format!("/proc/{pid}/status"))?, "VmRSS:");
         reading.memory_bytes = pids.iter().filter_map(resident).sum::<u64>() << 10;
@@ -102,11 +102,11 @@ impl Reading {
     }
 
     /// Measures a task's cgroup. With v1, `dir` is in the hierarchy of the memory controller.
-    pub fn of_cgroup(keeper: i32, level: Enforcement, dir: &Path) -> Reading {
+    pub fn of_cgroup(shim_pid: i32, level: Enforcement, dir: &Path) -> Reading {
         let file = |name: &str| read(dir.join(name)).unwrap_or_default();
         let pids: BTreeSet<i32> =
             file("cgroup.procs").lines().filter_map(|pid| pid.parse().ok()).collect();
-        let mut reading = Reading::of_processes(keeper, &pids);
+        let mut reading = Reading::of_processes(shim_pid, &pids);
         let (usage, inactive) = match level {
             Enforcement::CgroupV2 => ("memory.current", "inactive_file"),
             _ => ("memory.usage_in_bytes", "total_inactive_file"),
@@ -123,9 +123,9 @@ impl Reading {
         reading
     }
 
-    fn of_processes(keeper: i32, pids: &BTreeSet<i32>) -> Reading {
-        // The keeper reaps the task's orphans.
-        let cpu_us = Stat::read(keeper).map_or(0, |stat| stat.reaped_us);
+    fn of_processes(shim_pid: i32, pids: &BTreeSet<i32>) -> Reading {
+        // The shim reaps the task's orphans.
+        let cpu_us = Stat::read(shim_pid).map_or(0, |stat| stat.reaped_us);
         let mut reading = Reading { cpu_us, ..Reading::default() };
         for &pid in pids {
             let Some(stat) = Stat::read(pid) else { continue };

@@ -62,7 +62,7 @@ impl Agent {
         agent
     }
 
-    /// Runs tasks until the session ends. Keepers kill the tasks that must not outlive the session.
+    /// Runs tasks until the session ends. Shims kill the tasks that must not outlive the session.
     /// Until `recovering_until`, the scheduler is asked to prefer other nodes.
     pub async fn run(&mut self, recovering_until: Option<Instant>) {
         let shared = self.shared.clone();
@@ -102,7 +102,7 @@ impl Agent {
                 result = grants.changed() => result.map(|()| self.reconcile(&JobSnapshot::from_entries(grants.entries()))),
             };
             if let Err(e) = result {
-                tracing::debug!(error = %e, "the agent for jobs tries again");
+                tracing::debug!(error = %e, "the job agent failed to sync; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
@@ -171,7 +171,7 @@ impl Agent {
         for (_, dir) in oldest.filter(|(_, dir)| !may_be_running(dir)) {
             if let Err(e) = std::fs::remove_dir_all(dir) {
                 let file = dir.display();
-                tracing::warn!(%file, error = %e, "old output of a task cannot be removed");
+                tracing::warn!(%file, error = %e, "cannot remove a task's old output");
             }
         }
     }

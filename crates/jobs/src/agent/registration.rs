@@ -347,11 +347,11 @@ impl Registrar {
 fn explain_failure(result: Result<(), String>, port: u16) -> String {
     let mut why: String = result.err().unwrap_or_default().chars().take(ERROR_MAX).collect();
     if why.ends_with("refused") || why.contains("refused (os error") {
-        why += match has_socket(port, LISTEN) {
-            true => ": it listens on that port at another address; have it listen at all, 0.0.0.0",
-            false => {
-                ": nothing listens there; programs find their port in $PORT, and one without a port needs --no-port"
-            }
+        why += if has_socket(port, LISTEN) {
+            ": it listens on that port at another address; bind it to 0.0.0.0"
+        } else {
+            ": nothing listens there; programs find their port in $PORT, and one without a port \
+             needs --no-port"
         };
     }
     why

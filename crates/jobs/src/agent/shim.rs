@@ -1,7 +1,7 @@
-//! The keeper: a per-task shim process that starts the task, captures its output, and kills its
+//! The shim (`job-keeper`): a per-task process that starts the task, captures its output, and kills its
 //! process tree on request or at a deadline that the agent must keep extending.
 //!
-//! A keeper outlives its agent, so it listens on a socket in the task's directory for the next
+//! A shim outlives its agent, so it listens on a socket in the task's directory for the next
 //! agent. The protocol is one JSON value per line. The next agent may be a later release, so
 //! messages can only be added.
 
@@ -31,9 +31,9 @@ use tokio::process::{ChildStderr, ChildStdout};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-/// The keeper's process name.
+/// The shim's process name.
 pub(crate) const PROCESS_NAME: &str = "job-keeper";
-/// Entries in a task's directory: the keeper's socket, its final report, and the working directory.
+/// Entries in a task's directory: the shim's socket, its final report, and the working directory.
 pub(crate) const SOCKET: &str = "keeper";
 pub(crate) const FINAL_REPORT: &str = "ended";
 pub(crate) const WORK_DIR: &str = "work";
@@ -49,16 +49,18 @@ const VOLUME_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum message size, bytes. Fits an escaped command and environment.
 const LINE_MAX: u64 = 4 << 20;
 
-/// A message from the agent to a keeper.
+/// A message from the agent to a shim.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 #[serde(rename_all = "snake_case")]
 pub enum ShimCommand {
     /// Start the task. Always the first message.
     Start(Box<LaunchSpec>),
     /// Set the task's deadline, on the [`since_boot_ms`] clock.
-    Until(u64),
+    #[serde(rename = "until")]
+    Deadline(u64),
     /// Stop the task gracefully.
-    Leave,
+    #[serde(rename = "leave")]
+    Stop,
 }
 
 /// The launch spec of a task.
@@ -69,10 +71,12 @@ pub struct LaunchSpec {
     /// The complete environment.
     pub env: BTreeMap<String, String>,
     /// The directory for output. The task starts in its `work` subdirectory.
-    pub folder: PathBuf,
+    #[serde(rename = "folder")]
+    pub dir: PathBuf,
     /// The `cgroup.procs` files to join before starting.
-    pub entrances: Vec<PathBuf>,
-    /// The network that the keeper provides for an isolated container.
+    #[serde(rename = "entrances")]
+    pub procs_files: Vec<PathBuf>,
+    /// The network that the shim provides for an isolated container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<Box<NetworkSpec>>,
     /// The run time limit, s.
@@ -80,7 +84,8 @@ pub struct LaunchSpec {
     /// The initial deadline.
     pub until: u64,
     /// Maximum time to run without an agent, ms.
-    pub alone_ms: u64,
+    #[serde(rename = "alone_ms")]
+    pub adoption_timeout_ms: u64,
     /// The stop signal, if not TERM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<i32>,
@@ -104,14 +109,16 @@ impl LaunchSpec {
     }
 }
 
-/// A message from a keeper to the agent.
+/// A message from a shim to the agent.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 #[serde(rename_all = "snake_case")]
 pub enum ShimReport {
     /// The task has started. Sent to every agent that connects.
-    Began,
+    #[serde(rename = "began")]
+    Started,
     /// Some output was lost, for this reason.
-    Gap(String),
+    #[serde(rename = "gap")]
+    OutputLost(String),
     /// The task and all its descendants have exited.
     Ended {
         /// The outcome.
@@ -120,7 +127,8 @@ pub enum ShimReport {
         stderr: String,
     },
     /// The agent did not extend the deadline in time, so the task and its descendants were killed.
-    Alone,
+    #[serde(rename = "alone")]
+    DeadlineMissed,
 }
 
 /// Joins the cgroups, switches to the user in `run_as` (a [`RunAs`] in JSON), and execs the command.
@@ -145,9 +153,9 @@ pub fn exec_task(
             return (EXIT_NOT_EXECUTABLE, format!("cannot switch to the task's user: {e}"));
         }
     }
-    // Die with the keeper, which may have been killed already. Switching users resets this.
-    let dies = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
-    if dies.is_err() || rustix::process::getppid().is_none_or(|parent| parent == Pid::INIT) {
+    // Die with the shim, which may have been killed already. Switching users resets this.
+    let tied = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
+    if tied.is_err() || rustix::process::getppid().is_none_or(|parent| parent == Pid::INIT) {
         return (EXIT_NOT_EXECUTABLE, "its keeper has ended".into());
     }
     let Some((program, arguments)) = command.split_first() else {
@@ -155,19 +163,21 @@ pub fn exec_task(
     };
     let e = Command::new(program).args(arguments).exec();
     let code = exit_code_of(&e);
-    let hint = match code == EXIT_NOT_FOUND && program.contains('/') && !program.starts_with('/') {
-        true => "; a task begins in an empty folder: name the program by its whole path",
-        false => "",
+    let hint = if code == EXIT_NOT_FOUND && program.contains('/') && !program.starts_with('/') {
+        "; a task starts in an empty directory, so use the program's absolute path"
+    } else {
+        ""
     };
     (code, format!("cannot run {program}: {e}{hint}"))
 }
 
-/// Runs a keeper until its task has ended. `exec_args` holds the arguments that invoke [`exec_task`], up to
+/// Runs a shim until its task has ended. `exec_args` holds the arguments that invoke [`exec_task`], up to
 /// the cgroup paths.
 pub async fn run_shim(exec_args: &[String]) -> Result<(), String> {
     let _ = std::ffi::CString::new(PROCESS_NAME).map(|name| rustix::thread::set_name(&name));
-    let by_hand = |_| "a keeper is told by an agent what to start".to_owned();
-    let mut agent = AgentConnection::from_stdin().map_err(by_hand)?;
+    let not_from_agent =
+        |_| "this command is internal: only a node's job agent can start it".to_owned();
+    let mut agent = AgentConnection::from_stdin().map_err(not_from_agent)?;
     let mut spec = loop {
         match agent.next().await {
             AgentEvent::Connected => {}
@@ -182,7 +192,7 @@ pub async fn run_shim(exec_args: &[String]) -> Result<(), String> {
             stderr: String::new(),
         });
     // Report both ways: the agent may be gone, or the disk full.
-    let _ = std::fs::write(spec.folder.join(FINAL_REPORT), encode_line(&report));
+    let _ = std::fs::write(spec.dir.join(FINAL_REPORT), encode_line(&report));
     agent.send(&report).await;
     Ok(())
 }
@@ -260,7 +270,7 @@ async fn lock_volumes(spec: &mut LaunchSpec, agent: &mut AgentConnection) -> io:
             locked => return locked,
         };
         match tokio::time::timeout(VOLUME_POLL_INTERVAL, agent.next()).await {
-            Ok(AgentEvent::Command(ShimCommand::Until(later @ 1..))) => spec.until = later,
+            Ok(AgentEvent::Command(ShimCommand::Deadline(later @ 1..))) => spec.until = later,
             Err(_) if tokio::time::Instant::now() < deadline => {}
             // The time is up, the task is to stop, or the agent is gone.
             _ => return Err(busy),
@@ -273,7 +283,7 @@ async fn lock_volumes(spec: &mut LaunchSpec, agent: &mut AgentConnection) -> io:
 async fn renew_deadline(until: &mut u64, agent: &mut AgentConnection) -> bool {
     while *until <= since_boot_ms() {
         match tokio::time::timeout(POLL_INTERVAL, agent.next()).await {
-            Ok(AgentEvent::Command(ShimCommand::Until(later @ 1..))) => *until = later,
+            Ok(AgentEvent::Command(ShimCommand::Deadline(later @ 1..))) => *until = later,
             _ => return false,
         }
     }
@@ -291,10 +301,10 @@ async fn run_task(
         None => None,
     };
     if !renew_deadline(&mut spec.until, agent).await {
-        return Ok(ShimReport::Alone);
+        return Ok(ShimReport::DeadlineMissed);
     }
     let spec = &*spec;
-    let work = spec.folder.join(WORK_DIR);
+    let work = spec.dir.join(WORK_DIR);
     std::fs::create_dir_all(&work)
         .map_err(|e| io::Error::other(format!("{}: {e}", work.display())))?;
     let mut command = Command::new("/proc/self/exe");
@@ -302,20 +312,20 @@ async fn run_task(
     if let Some(user) = &spec.run_as {
         command.arg("--run-as").arg(serde_json::to_string(user)?);
     }
-    command.args(&spec.entrances).arg("--").args(&spec.command);
+    command.args(&spec.procs_files).arg("--").args(&spec.command);
     command.env_clear().envs(&spec.env).current_dir(&work);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut program = Program::start(&mut command, Tracking::All)?;
-    // If the keeper is killed, the parent-death signal reaches only the task's first process.
+    // If the shim is killed, the parent-death signal reaches only the task's first process.
     let _guard = program.pid().map(GroupGuard::new).transpose()?;
     let (gap, gaps) = mpsc::channel(1);
     let stdout = program.stdout.take().map(ChildStdout::from_std).transpose()?;
     let stdout =
-        copy_output(stdout, OutputWriter::new(&spec.folder, OutputStream::Stdout), gap.clone());
+        copy_output(stdout, OutputWriter::new(&spec.dir, OutputStream::Stdout), gap.clone());
     let stderr = program.stderr.take().map(ChildStderr::from_std).transpose()?;
-    let stderr = copy_output(stderr, OutputWriter::new(&spec.folder, OutputStream::Stderr), gap);
+    let stderr = copy_output(stderr, OutputWriter::new(&spec.dir, OutputStream::Stderr), gap);
     let copied = tokio::spawn(async { tokio::join!(stdout, stderr).1 });
-    agent.send(&ShimReport::Began).await;
+    agent.send(&ShimReport::Started).await;
     tokio::spawn(process_tree::reap_orphans());
     let end = tokio::select! {
         end = supervise(&program, spec, agent, gaps) => end,
@@ -324,7 +334,7 @@ async fn run_task(
     };
     program.kill();
     let _ = program.exited().await;
-    let Some(end) = end? else { return Ok(ShimReport::Alone) };
+    let Some(end) = end? else { return Ok(ShimReport::DeadlineMissed) };
     if let Some(network) = &network {
         network.flush().await;
     }
@@ -365,18 +375,18 @@ async fn supervise(
         tokio::select! {
             biased;
             status = program.exited() => {
-                // If the keeper got SIGTERM, the task did not exit on its own and is rerun.
+                // If the shim got SIGTERM, the task did not exit on its own and is rerun.
                 return Ok(Some(timed_out.unwrap_or(end_of(status?))).filter(|_| !terminated));
             }
             event = agent.next() => match event {
-                AgentEvent::Connected => agent.send(&ShimReport::Began).await,
-                AgentEvent::Command(ShimCommand::Until(0)) => return Ok(None),
-                AgentEvent::Command(ShimCommand::Until(later)) => deadline = later,
-                AgentEvent::Command(ShimCommand::Leave) => program.terminate_within(stop, grace),
+                AgentEvent::Connected => agent.send(&ShimReport::Started).await,
+                AgentEvent::Command(ShimCommand::Deadline(0)) => return Ok(None),
+                AgentEvent::Command(ShimCommand::Deadline(later)) => deadline = later,
+                AgentEvent::Command(ShimCommand::Stop) => program.terminate_within(stop, grace),
                 AgentEvent::Command(ShimCommand::Start(_)) => {}
-                AgentEvent::Disconnected => deadline = deadline.min(since_boot_ms().saturating_add(spec.alone_ms)),
+                AgentEvent::Disconnected => deadline = deadline.min(since_boot_ms().saturating_add(spec.adoption_timeout_ms)),
             },
-            Some(why) = gaps.recv() => agent.send(&ShimReport::Gap(why)).await,
+            Some(why) = gaps.recv() => agent.send(&ShimReport::OutputLost(why)).await,
             _ = terminate.recv() => {
                 terminated = true;
                 program.terminate_within(stop, grace);
@@ -386,8 +396,8 @@ async fn supervise(
                 program.terminate_within(stop, grace);
             }
             () = tokio::time::sleep(remaining.min(POLL_INTERVAL)) => {
-                // If the node's data directory was removed, no agent can find this keeper.
-                let is_lost = agent.stream.is_none() && !spec.folder.join(SOCKET).exists();
+                // If the node's data directory was removed, no agent can find this shim.
+                let is_lost = agent.stream.is_none() && !spec.dir.join(SOCKET).exists();
                 if is_lost || deadline <= since_boot_ms() {
                     return Ok(None);
                 }
@@ -430,7 +440,9 @@ mod tests {
         let stream = Some(BufReader::new(stream));
         let mut agent = AgentConnection { listener, stream, line: Vec::new() };
         let later = since_boot_ms() + 3_600_000;
-        for command in [ShimCommand::Until(2), ShimCommand::Until(later), ShimCommand::Until(0)] {
+        for command in
+            [ShimCommand::Deadline(2), ShimCommand::Deadline(later), ShimCommand::Deadline(0)]
+        {
             let line = serde_json::to_string(&command).expect("JSON") + "\n";
             sender.write_all(line.as_bytes()).await.expect("it is sent");
         }

@@ -1,4 +1,4 @@
-//! The agent's handle to a keeper, either newly started or adopted.
+//! The agent's handle to a shim, either newly started or adopted.
 
 use crate::agent::shim::{FINAL_REPORT, PROCESS_NAME, SOCKET, ShimCommand, ShimReport};
 use rustix::io::retry_on_intr;
@@ -14,17 +14,17 @@ use std::process::{Command, Stdio};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-/// A handle to a keeper. Dropping it leaves the keeper and its task running.
+/// A handle to a shim. Dropping it leaves the shim and its task running.
 pub(crate) struct ShimHandle {
     pub pid: i32,
     dir: PathBuf,
-    /// `None` if the keeper has exited.
+    /// `None` if the shim has exited.
     stream: Option<UnixStream>,
     /// Received bytes not yet parsed.
     unread: Vec<u8>,
 }
 
-/// Calls `act` with a short path to the keeper's socket, since the real path may exceed the limit
+/// Calls `act` with a short path to the shim's socket, since the real path may exceed the limit
 /// for socket addresses.
 fn with_socket_path<T>(dir: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let dir = File::open(dir)?;
@@ -38,27 +38,27 @@ fn connect(dir: &Path) -> io::Result<UnixStream> {
 }
 
 impl ShimHandle {
-    /// Starts a keeper for the task in `dir` by running this binary with `arguments`.
+    /// Starts a shim for the task in `dir` by running this binary with `arguments`.
     pub fn start(arguments: &[String], dir: &Path) -> io::Result<ShimHandle> {
         fs::create_dir_all(dir)?;
         let listener = with_socket_path(dir, |socket| UnixListener::bind(socket))?;
         fs::set_permissions(dir.join(SOCKET), Permissions::from_mode(0o600))?;
         let stream = Some(connect(dir)?);
-        // `/proc/self/exe` works even if the binary was replaced. The distinct name spares keepers
+        // `/proc/self/exe` works even if the binary was replaced. The distinct name spares shims
         // when nodes are killed by name, so they can still stop their tasks.
         let mut command = Command::new("/proc/self/exe");
         command.arg0(PROCESS_NAME).args(arguments).process_group(0);
-        // Keepers outlive the node, so they must not hold its log pipe open.
+        // Shims outlive the node, so they must not hold its log pipe open.
         command.stdin(OwnedFd::from(listener)).stdout(Stdio::null()).stderr(Stdio::null());
         let pid = Pid::from_child(&command.spawn()?).as_raw_pid();
         Ok(ShimHandle { pid, dir: dir.to_owned(), stream, unread: Vec::new() })
     }
 
-    /// Returns the keeper in `dir`, if it is running or left a final report.
+    /// Returns the shim in `dir`, if it is running or left a final report.
     pub fn find(dir: &Path, pid: i32) -> Option<ShimHandle> {
         let stream = connect(dir).ok();
         if stream.is_none() {
-            // After a reload by `exec`, the keeper is still our child and must be reaped.
+            // After a reload by `exec`, the shim is still our child and must be reaped.
             let _ = Pid::from_raw(pid).map(|pid| waitpid(Some(pid), WaitOptions::NOHANG));
         }
         let shim = ShimHandle { pid, dir: dir.to_owned(), stream, unread: Vec::new() };
@@ -73,12 +73,12 @@ impl ShimHandle {
         let mut line = serde_json::to_vec(command).unwrap_or_default();
         line.push(b'\n');
         if let Some(stream) = &mut self.stream {
-            // If the keeper is gone, the next read detects it.
+            // If the shim is gone, the next read detects it.
             let _ = stream.write_all(&line).await;
         }
     }
 
-    /// Receives the next message, or `None` if the keeper was killed. Cancel safe.
+    /// Receives the next message, or `None` if the shim was killed. Cancel safe.
     pub async fn recv(&mut self) -> Option<ShimReport> {
         while let Some(stream) = &mut self.stream {
             if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
@@ -94,12 +94,12 @@ impl ShimHandle {
         self.final_report()
     }
 
-    /// Kills the task if it is still running, and waits for the task and the keeper to exit.
+    /// Kills the task if it is still running, and waits for the task and the shim to exit.
     pub async fn kill(mut self) {
-        self.send(&ShimCommand::Until(0)).await;
+        self.send(&ShimCommand::Deadline(0)).await;
         let Some(mut stream) = self.stream else { return };
         let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
-        // An adopted keeper may not be our child.
+        // An adopted shim may not be our child.
         let Some(pid) = Pid::from_raw(self.pid) else { return };
         let wait = move || retry_on_intr(|| waitpid(Some(pid), WaitOptions::empty()));
         let _ = tokio::task::spawn_blocking(wait).await;
@@ -123,13 +123,13 @@ mod tests {
         let (mut stream, _) = listener.accept().expect("its agent");
         stream.write_all(b"\"of_a_later_release\"\n\"began\"\n\"alo").expect("written");
         drop((stream, listener));
-        assert_eq!(shim.recv().await, Some(ShimReport::Began));
+        assert_eq!(shim.recv().await, Some(ShimReport::Started));
         assert_eq!(shim.recv().await, None, "it was killed");
         fs::remove_file(dir.join(SOCKET)).expect("removed");
         assert!(ShimHandle::find(&dir, 0).is_none());
 
         fs::write(dir.join(FINAL_REPORT), "\"alone\"").expect("written");
         let mut shim = ShimHandle::find(&dir, 0).expect("it has said how its task ended");
-        assert_eq!(shim.recv().await, Some(ShimReport::Alone));
+        assert_eq!(shim.recv().await, Some(ShimReport::DeadlineMissed));
     }
 }

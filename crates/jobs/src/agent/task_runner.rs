@@ -29,7 +29,7 @@ use tokio::sync::mpsc;
 
 /// Delay before retrying a failed read or write.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Minimum timer interval for sending the deadline to a keeper.
+/// Minimum timer interval for sending the deadline to a shim.
 const DEADLINE_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// The time a stopping node keeps trying to record its tasks' outcomes.
 const SHUTDOWN_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// An instance without a port is healthy once it has run this long, so a crash at start is not.
 const PORTLESS_START_MS: u64 = 1_000;
-/// A task's default `DEFAULT_PATH`, used if this process has none.
+/// A task's default `PATH`, used if this process has none.
 const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
 /// A command to a running task.
@@ -191,7 +191,8 @@ impl TaskRunner {
     /// replaced by rescheduling.
     async fn handle_busy_port(&self, job: &Job, previous: Option<&TaskRecord>, port: u16) {
         let node = self.shared.settings.name.clone();
-        let error = format!("port {port} of {node} is used by a program that is no task");
+        let error =
+            format!("port {port} of {node} is in use by a process that Synod did not start");
         let end = RunEnd::NotStarted { error };
         let key = keys::task(&self.job, self.task);
         if job.more.ports.iter().any(|wanted| wanted.number == Some(port)) {
@@ -252,7 +253,7 @@ impl TaskRunner {
         };
         let (cgroups, name) = (self.shared.cgroups.clone(), self.name());
         let cgroup = start_queue::run(move || cgroups.create(&name, &limits)).await;
-        let cgroup = cgroup.map_err(|e| format!("its limits cannot be set: {e}"))?;
+        let cgroup = cgroup.map_err(|e| format!("cannot set its resource limits: {e}"))?;
         let (container, done) = match shim {
             Some(shim) => {
                 let container = Container::adopt(&self.shared, job, &self.dir()).await;
@@ -272,7 +273,7 @@ impl TaskRunner {
         });
         let work = self.dir().join(WORK_DIR);
         let clean = move || {
-            // Processes remain only if the keeper was killed.
+            // Processes remain only if the shim was killed.
             cgroup.kill();
             let _ = std::fs::remove_dir_all(work);
         };
@@ -310,7 +311,7 @@ impl TaskRunner {
                     Ok(shim) => {
                         Ok(self.supervise(job, previous, shim, commands, stop_reason).await)
                     }
-                    Err(e) => Err(format!("no keeper can be started: {e}")),
+                    Err(e) => Err(format!("cannot start its job-keeper process: {e}")),
                 };
                 (container, done)
             }
@@ -320,13 +321,13 @@ impl TaskRunner {
         }
     }
 
-    /// Starts the task under a keeper, and saves the manifest for the next agent.
+    /// Starts the task under a shim, and saves the manifest for the next agent.
     async fn start_shim(&self, job: &Job, spec: LaunchSpec) -> std::io::Result<ShimHandle> {
-        let (args, dir) = (self.shared.settings.shim_args.clone(), spec.folder.clone());
+        let (args, dir) = (self.shared.settings.shim_args.clone(), spec.dir.clone());
         let mut shim = start_queue::run(move || ShimHandle::start(&args, &dir)).await?;
         let (task, token, grant) = (self.task, self.token, self.grant.clone());
-        let manifest = RunManifest { job: job.clone(), task, token, grant, keeper: shim.pid };
-        if let Err(e) = manifest.save(&spec.folder) {
+        let manifest = RunManifest { job: job.clone(), task, token, grant, shim_pid: shim.pid };
+        if let Err(e) = manifest.save(&spec.dir) {
             shim.kill().await;
             return Err(e);
         }
@@ -344,12 +345,12 @@ impl TaskRunner {
         LaunchSpec {
             command: job.command.clone(),
             env,
-            folder: self.dir(),
-            entrances: cgroup.procs_files(),
+            dir: self.dir(),
+            procs_files: cgroup.procs_files(),
             network: None,
             run_s: job.run_s,
             until: self.may_run_until_ms(job),
-            alone_ms: self.shared.settings.adoption_timeout.as_millis() as u64,
+            adoption_timeout_ms: self.shared.settings.adoption_timeout.as_millis() as u64,
             stop_signal: job.stop.signal_number(),
             grace_ms: job.stop.grace_ms,
             volumes: Vec::new(),
@@ -385,24 +386,24 @@ impl TaskRunner {
             }
             let until = self.may_run_until_ms(job);
             if had_grant {
-                shim.send(&ShimCommand::Until(until)).await;
+                shim.send(&ShimCommand::Deadline(until)).await;
             }
             let left = Duration::from_millis(until.saturating_sub(since_boot_ms()));
             let is_portless = job.stays && self.grant.more.ports.is_empty();
             let starting = started.filter(|_| is_portless && health.since_ms.is_none());
             tokio::select! {
                 report = shim.recv() => match report {
-                    Some(ShimReport::Began) if started.is_some() || !had_grant => {}
-                    Some(ShimReport::Began) => {
+                    Some(ShimReport::Started) if started.is_some() || !had_grant => {}
+                    Some(ShimReport::Started) => {
                         self.log_start();
                         (started, is_dirty) = (Some(now_ms()), true);
                         if !shutting_down && stop_reason.is_none() {
                             instance = self.register(job, &health);
                         }
                     }
-                    Some(ShimReport::Gap(error)) => {
+                    Some(ShimReport::OutputLost(error)) => {
                         let (job, task) = (&*self.job, self.task);
-                        tracing::warn!(job, task, error, "a task's output is not kept");
+                        tracing::warn!(job, task, error, "cannot store a task's output");
                     }
                     report => break self.outcome(report, shutting_down || !had_grant, started.is_some()),
                 },
@@ -412,7 +413,7 @@ impl TaskRunner {
                 }
                 () = await_pending(&mut draining) => {
                     draining = None;
-                    shim.send(&ShimCommand::Leave).await;
+                    shim.send(&ShimCommand::Stop).await;
                 }
                 command = commands.recv(), if is_granted => match resolve_command(command, job, stop_reason.is_some() || shutting_down) {
                     Some(TaskCommand::HandOver) => return self.hand_over(instance).await,
@@ -426,7 +427,7 @@ impl TaskRunner {
                             draining = Some(Box::pin(instance.deregister(timeout)));
                         } else if draining.is_none() || shutting_down {
                             draining = None;
-                            shim.send(&ShimCommand::Leave).await;
+                            shim.send(&ShimCommand::Stop).await;
                         }
                         if let TaskCommand::Stop(why) = command {
                             *stop_reason = Some(why);
@@ -442,7 +443,7 @@ impl TaskRunner {
         outcome
     }
 
-    /// Derives the outcome from the keeper's final message.
+    /// Derives the outcome from the shim's final message.
     fn outcome(&self, report: Option<ShimReport>, shutting_down: bool, started: bool) -> Outcome {
         match report {
             // Stopped by node shutdown, so the task is rescheduled elsewhere.
@@ -452,7 +453,7 @@ impl TaskRunner {
             }
             Some(_) => Outcome::Finished(RunOutcome::Stalled { started }),
             None if self.shared.should_give_up() => Outcome::Abandoned,
-            // The keeper was killed, and the task with it.
+            // The shim was killed, and the task with it.
             None => {
                 let end = RunEnd::Signalled { signal: 9 };
                 Outcome::Finished(RunOutcome::Ended { end, stderr: String::new() })
@@ -482,10 +483,7 @@ impl TaskRunner {
 
     /// Returns the task's current deadline, on the [`since_boot_ms`] clock.
     fn may_run_until_ms(&self, job: &Job) -> u64 {
-        match survives_partition(job) {
-            true => u64::MAX,
-            false => self.shared.session.may_run_until_ms(),
-        }
+        if survives_partition(job) { u64::MAX } else { self.shared.session.may_run_until_ms() }
     }
 
     fn environment(&self, job: &Job) -> BTreeMap<String, String> {
@@ -590,7 +588,7 @@ impl TaskRunner {
                 }
                 Err(e) => {
                     let (job, task) = (&*self.job, self.task);
-                    tracing::warn!(job, task, error = %e, "what became of a task is not written");
+                    tracing::warn!(job, task, error = %e, "cannot record a task's state");
                     if !ended || changes.len() == 1 || self.shared.should_give_up() {
                         return;
                     }

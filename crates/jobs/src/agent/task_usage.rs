@@ -78,7 +78,7 @@ impl Totals {
 
 #[derive(Debug)]
 struct Run {
-    keeper: i32,
+    shim_pid: i32,
     cgroup: Option<(Enforcement, PathBuf)>,
     memory_limit: u64,
     totals: Mutex<Totals>,
@@ -101,7 +101,7 @@ pub struct TaskUsage(Mutex<BTreeMap<TaskName, Entry>>);
 pub(crate) struct TrackedRun<'a> {
     usage: &'a TaskUsage,
     name: TaskName,
-    keeper: i32,
+    shim_pid: i32,
 }
 
 impl Drop for TrackedRun<'_> {
@@ -109,7 +109,7 @@ impl Drop for TrackedRun<'_> {
         let mut tasks = self.usage.lock();
         let Some(entry) = tasks.get_mut(&self.name) else { return };
         // The task's next run may have begun while this one was stopping.
-        if entry.run.take_if(|run| run.keeper == self.keeper).is_some() {
+        if entry.run.take_if(|run| run.shim_pid == self.shim_pid).is_some() {
             entry.since_ms = now_ms();
         }
     }
@@ -121,10 +121,10 @@ impl TaskUsage {
     }
 
     fn track(&self, name: TaskName, run: Run, is_batch: bool, since_ms: u64) -> TrackedRun<'_> {
-        let (keeper, mut tasks) = (run.keeper, self.lock());
+        let (shim_pid, mut tasks) = (run.shim_pid, self.lock());
         let entry = tasks.entry(name.clone()).or_default();
         (entry.run, entry.is_batch, entry.since_ms) = (Some(Arc::new(run)), is_batch, since_ms);
-        TrackedRun { usage: self, name, keeper }
+        TrackedRun { usage: self, name, shim_pid }
     }
 
     fn count_restart(&self, name: TaskName, now_ms: u64) {
@@ -158,9 +158,9 @@ impl Run {
     /// Returns `None` if the run has no process yet, or none left.
     fn measure(&self, tree: &mut Option<ProcessTree>) -> Option<TaskResources> {
         let reading = match &self.cgroup {
-            Some((level, dir)) => Reading::of_cgroup(self.keeper, *level, dir),
+            Some((level, dir)) => Reading::of_cgroup(self.shim_pid, *level, dir),
             None => {
-                Reading::of_descendants(self.keeper, tree.get_or_insert_with(ProcessTree::scan))
+                Reading::of_descendants(self.shim_pid, tree.get_or_insert_with(ProcessTree::scan))
             }
         };
         let mut totals = self.totals.lock().unwrap_or_else(PoisonError::into_inner);
@@ -174,11 +174,11 @@ impl TaskRunner {
     }
 
     /// Has this run measured until the guard is dropped.
-    pub(crate) fn track_usage(&self, job: &Job, keeper: i32) -> TrackedRun<'_> {
+    pub(crate) fn track_usage(&self, job: &Job, shim_pid: i32) -> TrackedRun<'_> {
         let cgroups = &self.shared.cgroups;
         let dir = cgroups.memory_dir(&run_name(&self.job, self.task, self.token));
         let run = Run {
-            keeper,
+            shim_pid,
             cgroup: dir.map(|dir| (cgroups.level(), dir)),
             memory_limit: job.memory_max.unwrap_or(self.grant.memory),
             totals: Mutex::default(),
@@ -213,8 +213,8 @@ mod tests {
     fn tasks_are_reported_while_they_run_or_keep_restarting() {
         let usage = TaskUsage::default();
         let name = |job: &str| (job.to_owned(), "0@n1".to_owned());
-        let run = |keeper| Run {
-            keeper,
+        let run = |shim_pid| Run {
+            shim_pid,
             cgroup: Some((Enforcement::CgroupV2, "/nonexistent".into())),
             memory_limit: 0,
             totals: Mutex::default(),

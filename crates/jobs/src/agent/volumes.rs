@@ -1,7 +1,7 @@
 //! The directories of this node's volumes: creating, locking and deleting them.
 //!
-//! Each volume has a directory with its data and a lock file. The keeper locks that file before it
-//! starts a task, and the task inherits the lock. So a second task cannot start while the keeper or
+//! Each volume has a directory with its data and a lock file. The shim locks that file before it
+//! starts a task, and the task inherits the lock. So a second task cannot start while the shim or
 //! a process of the first one is left, whatever the agent or the cluster believes.
 
 use crate::agent::task_runner::{AgentContext, TaskRunner};

@@ -55,15 +55,16 @@ pub(crate) async fn run(
                 match response {
                     Ok(value) => drop(values.insert(service, value)),
                     Err(why) => {
-                        tracing::debug!(job = service, error = why, "a query gives no number");
+                        tracing::debug!(job = service, error = why, "an autoscaling query failed");
                     }
                 }
             }
         }
         if published.as_ref().is_none_or(|published| differs(published, &values)) {
-            let change = match values.is_empty() {
-                true => Change::Delete(keys::QUERY_RESULTS.into()),
-                false => Change::Put(keys::QUERY_RESULTS.into(), encode(&values), session),
+            let change = if values.is_empty() {
+                Change::Delete(keys::QUERY_RESULTS.into())
+            } else {
+                Change::Put(keys::QUERY_RESULTS.into(), encode(&values), session)
             };
             let written = client.write_if(Vec::new(), vec![change], None).await.is_ok();
             published = (written && !values.is_empty()).then_some(values);
@@ -93,7 +94,7 @@ async fn evaluate(settings: &NodeSettings, query: &str) -> Result<f64, String> {
                 Err(why) => why,
             },
             Ok(Err(e)) => e.to_string(),
-            Err(_) => "no answer in time".into(),
+            Err(_) => "timed out".into(),
         };
     }
     Err(why)
@@ -110,11 +111,11 @@ fn parse_value(body: &[u8]) -> Result<f64, String> {
         (Some("scalar"), _) => result,
         (_, Some(series)) if series.len() == 1 => &series[0]["value"],
         (_, series) => {
-            return Err(format!("it gives {} series, not one", series.map_or(0, Vec::len)));
+            return Err(format!("it returned {} series, not one", series.map_or(0, Vec::len)));
         }
     };
     let number = sample[1].as_str().and_then(|text| text.parse().ok());
-    number.filter(|number: &f64| number.is_finite()).ok_or_else(|| "it gives no number".into())
+    number.filter(|number: &f64| number.is_finite()).ok_or_else(|| "it returned no number".into())
 }
 
 #[cfg(test)]

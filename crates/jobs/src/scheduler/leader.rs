@@ -23,18 +23,18 @@ pub(crate) async fn run(client: &Client, session: &Session, settings: &NodeSetti
         let options = LockOptions { owner: node.to_owned(), ..LockOptions::default() };
         match session.lock_with(keys::OFFICE, options).await {
             Ok(leadership) => {
-                tracing::info!(node, "this node places the cluster's jobs");
+                tracing::info!(node, "this node became the scheduler leader");
                 let (sender, queries) = watch::channel(BTreeMap::new());
                 tokio::select! {
                     () = lead(client, &leadership, &sender) => {}
                     () = custom_metrics::run(client, session.id(), settings, queries) => {}
                     () = leadership.lost() => {}
                 }
-                tracing::info!(node, "this node does not place jobs any more");
+                tracing::info!(node, "this node is no longer the scheduler leader");
             }
             Err(Error::SessionOver) => return,
             Err(e) => {
-                tracing::warn!(error = %e, "the office that places jobs was not reached");
+                tracing::warn!(error = %e, "cannot campaign for scheduler leadership");
                 if matches!(e, Error::Refused(_)) {
                     // A missing permission is unlikely to be granted soon.
                     tokio::time::sleep(DENIED_RETRY_DELAY).await;
@@ -60,7 +60,7 @@ async fn lead(client: &Client, leadership: &Lock, queries: &watch::Sender<Querie
             () = sleep_or_pend(next.take()) => Ok(()),
         };
         if let Err(e) = changed {
-            tracing::warn!(error = %e, "what is known of jobs is read again");
+            tracing::warn!(error = %e, "cannot read the job state; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
         }
@@ -74,7 +74,7 @@ async fn lead(client: &Client, leadership: &Lock, queries: &watch::Sender<Querie
             Ok(round) => (written, next) = (round.written, round.next),
             Err(Error::Stale(_)) => return,
             Err(e) => {
-                tracing::warn!(error = %e, "jobs could not be placed, and are tried again");
+                tracing::warn!(error = %e, "a scheduling round failed; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
                 // The outcome of the write is unknown.
                 mirror = client.mirror(keys::ROOT);
@@ -111,7 +111,7 @@ async fn run_round(
     let txns = autoscaler.transactions(view, now_ms).into_iter().chain(decide(view, now_ms));
     for Transaction { events, conditions, changes } in txns {
         let write = client.write_if(conditions, changes, Some(leadership.sequencer()));
-        let timed_out = |_| Error::Unavailable("no answer in time".into());
+        let timed_out = |_| Error::Unavailable("timed out".into());
         // If a condition failed, the conflicting change triggers another round.
         if let Some(at) = tokio::time::timeout(WRITE_TIMEOUT, write).await.map_err(timed_out)?? {
             written = written.max(at);

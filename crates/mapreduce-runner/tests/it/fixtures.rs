@@ -8,7 +8,7 @@ use synod_mapreduce_runner::{
     CancelHandle, JobError, JobRequest, LocalRunner, PreparedJob, ProgressObserver, prepare,
 };
 
-pub struct Kit(tempfile::TempDir);
+pub struct Fixture(tempfile::TempDir);
 
 /// A completed job.
 pub struct Done {
@@ -18,9 +18,9 @@ pub struct Done {
     pub totals: JobTotals,
 }
 
-struct Nobody;
+struct NoProgress;
 
-impl ProgressObserver for Nobody {
+impl ProgressObserver for NoProgress {
     fn on_log(&self, _: TaskId, _: &[u8]) {}
     fn on_read(&self, _: TaskId, _: u64) {}
     fn on_attempt_end(&self, _: &TaskTracker, _: Option<&TaskFailure>) {}
@@ -32,11 +32,11 @@ pub fn program(script: &str) -> Vec<String> {
     if script.is_empty() { Vec::new() } else { words.to_vec() }
 }
 
-impl Kit {
-    pub fn new() -> Kit {
-        let folder = tempfile::tempdir().expect("a folder");
-        std::fs::create_dir(folder.path().join("in")).expect("a folder");
-        Kit(folder)
+impl Fixture {
+    pub fn new() -> Fixture {
+        let dir = tempfile::tempdir().expect("a directory");
+        std::fs::create_dir(dir.path().join("in")).expect("a directory");
+        Fixture(dir)
     }
 
     /// Returns a job that passes lines through unchanged.
@@ -44,12 +44,12 @@ impl Kit {
         Job { name: "test".into(), ..Job::default() }
     }
 
-    pub fn folder(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         self.0.path()
     }
 
     pub fn file(&self, name: &str, bytes: &[u8]) {
-        std::fs::write(self.folder().join(name), bytes).expect("it is written");
+        std::fs::write(self.dir().join(name), bytes).expect("it is written");
     }
 
     pub fn input(&self, name: &str, bytes: &[u8]) {
@@ -63,7 +63,7 @@ impl Kit {
             recursive: false,
             output: "out".into(),
             files: Vec::new(),
-            base: self.folder().to_owned(),
+            base: self.dir().to_owned(),
             remote: false,
         };
         prepare(&wanted, "test")
@@ -72,15 +72,15 @@ impl Kit {
     fn begin(&self, job: &Job) -> (PreparedJob, Result<TaskTracker, TaskFailure>) {
         let prepared = self.prepare(&["in"], job).expect("it begins");
         let stop = CancelHandle::default();
-        let done = LocalRunner { slots: 2, cancel: &stop, observer: &Nobody, s3: None }
+        let done = LocalRunner { slots: 2, cancel: &stop, observer: &NoProgress, s3: None }
             .run(&prepared.plan);
         (prepared, done)
     }
 
     /// Runs the job, removing any previous output first.
     pub fn run(&self, job: &Job) -> Result<Done, TaskFailure> {
-        if self.folder().join("out/_SUCCESS").exists() {
-            std::fs::remove_dir_all(self.folder().join("out")).expect("it is removed");
+        if self.dir().join("out/_SUCCESS").exists() {
+            std::fs::remove_dir_all(self.dir().join("out")).expect("it is removed");
         }
         let (prepared, done) = self.begin(job);
         let tasks = done?;
@@ -96,7 +96,7 @@ impl Kit {
     /// Runs a shell script, and returns its stdout.
     pub fn shell(&self, script: &str) -> Vec<u8> {
         let mut shell = Command::new("sh");
-        shell.args(["-c", script]).current_dir(self.folder()).output().expect("a shell").stdout
+        shell.args(["-c", script]).current_dir(self.dir()).output().expect("a shell").stdout
     }
 
     /// Returns the output of the same programs in a shell pipeline.
@@ -104,7 +104,7 @@ impl Kit {
         let script = "for f in in/[!_]*; do cat \"$f\"; done | sh -c \"$0\" |
             LC_ALL=C sort -s -t \"$(printf '\\t')\" -k1,1 | sh -c \"$1\"";
         let mut shell = Command::new("sh");
-        let shell = shell.args(["-c", script, mapper, reducer]).current_dir(self.folder());
+        let shell = shell.args(["-c", script, mapper, reducer]).current_dir(self.dir());
         shell.output().expect("a shell").stdout
     }
 }
@@ -117,7 +117,7 @@ pub fn finish(job: PreparedJob, reports: &BTreeMap<TaskId, TaskReport>) -> Strin
 
 /// Reads the part files of an output, in order.
 fn parts(output: &Path) -> Vec<Vec<u8>> {
-    let files = std::fs::read_dir(output).expect("a folder").flatten();
+    let files = std::fs::read_dir(output).expect("a directory").flatten();
     let mut parts: Vec<PathBuf> = files.map(|file| file.path()).collect();
     parts.retain(|path| path.to_string_lossy().contains("/part-"));
     parts.sort();

@@ -2,7 +2,7 @@
 
 mod fixtures;
 
-use fixtures::{Kit, finish, program};
+use fixtures::{Fixture, finish, program};
 use std::collections::BTreeMap;
 use std::io::Write;
 use synod_mapreduce::{FailureCause, Job, JobStatus, Phase, TaskTracker};
@@ -16,24 +16,28 @@ const COUNT: [&str; 2] = [
 ];
 
 fn counts() -> Job {
-    Job { mapper: program(COUNT[0]), reducer: program(COUNT[1]), ..Kit::job() }
+    Job { mapper: program(COUNT[0]), reducer: program(COUNT[1]), ..Fixture::job() }
 }
 
 #[test]
 fn word_count_matches_a_pipeline_for_any_split() {
-    let kit = Kit::new();
+    let fixture = Fixture::new();
     let text: String = (0..20_000).map(|n| format!("w{} w{} x\n", n % 97, n % 1_009)).collect();
-    kit.input("a.txt", text.as_bytes());
-    kit.input("b.txt", b"the last line has no end");
-    kit.input("c.txt", b"");
-    kit.input("_skipped", b"not read");
-    let wanted = kit.pipeline(COUNT[0], COUNT[1]);
+    fixture.input("a.txt", text.as_bytes());
+    fixture.input("b.txt", b"the last line has no end");
+    fixture.input("c.txt", b"");
+    fixture.input("_skipped", b"not read");
+    let wanted = fixture.pipeline(COUNT[0], COUNT[1]);
     assert!(wanted.starts_with(b"end\t1\n"), "{}", String::from_utf8_lossy(&wanted));
     for split in [1 << 30, 10_000] {
         let job = Job { split, ..counts() };
-        assert_eq!(kit.run(&job).expect("it runs").parts, std::slice::from_ref(&wanted), "{split}");
+        assert_eq!(
+            fixture.run(&job).expect("it runs").parts,
+            std::slice::from_ref(&wanted),
+            "{split}"
+        );
     }
-    let parts = kit.run(&Job { reduces: 3, ..counts() }).expect("it runs").parts;
+    let parts = fixture.run(&Job { reduces: 3, ..counts() }).expect("it runs").parts;
     let lines_of = |part: &'_ Vec<u8>| -> Vec<Vec<u8>> {
         part.split_inclusive(|b| *b == b'\n').map(<[u8]>::to_vec).collect()
     };
@@ -45,23 +49,23 @@ fn word_count_matches_a_pipeline_for_any_split() {
 
 #[test]
 fn lines_are_sorted_by_several_fields() {
-    let kit = Kit::new();
+    let fixture = Fixture::new();
     let mut rng = synod_base::Rng::new(3);
     let mut line = |_| {
         let numbers = [rng.below(20), rng.below(900), rng.below(9)];
         format!("k{}\t-{}.{}\tv{}\n", numbers[0], numbers[1], numbers[2], numbers[2])
     };
-    kit.input("a", (0..5_000).map(&mut line).collect::<String>().as_bytes());
-    kit.input("b", (0..5_000).map(line).collect::<String>().as_bytes());
-    let mut job = Job { mapper: program("cat"), ..Kit::job() };
+    fixture.input("a", (0..5_000).map(&mut line).collect::<String>().as_bytes());
+    fixture.input("b", (0..5_000).map(line).collect::<String>().as_bytes());
+    let mut job = Job { mapper: program("cat"), ..Fixture::job() };
     job.keys.fields = 2;
     job.keys.sort_by("-k1,1r -k2,2n").expect("fields");
     let script = "cat in/a in/b | LC_ALL=C sort -s -t \"$(printf '\\t')\" -k1,1r -k2,2n";
-    let wanted = kit.shell(script);
-    assert!(kit.run(&job).expect("it runs").parts == [wanted], "the order is another");
+    let wanted = fixture.shell(script);
+    assert!(fixture.run(&job).expect("it runs").parts == [wanted], "the order is another");
     // All lines with the same first field go to one reducer.
     job.keys.partition_by("-k1,1").expect("fields");
-    let parts = kit.run(&Job { reduces: 4, ..job }).expect("it runs").parts;
+    let parts = fixture.run(&Job { reduces: 4, ..job }).expect("it runs").parts;
     let keys = |part: &Vec<u8>| -> std::collections::BTreeSet<Vec<u8>> {
         let lines = part.split(|b| *b == b'\n').filter(|line| !line.is_empty());
         lines.filter_map(|line| line.split(|b| *b == b'\t').next().map(<[u8]>::to_vec)).collect()
@@ -73,13 +77,14 @@ fn lines_are_sorted_by_several_fields() {
 /// The combiner may print in any order, and gets one buffer of lines at a time.
 #[test]
 fn combiner_does_not_change_the_result() {
-    let kit = Kit::new();
+    let fixture = Fixture::new();
     let line = |n: u32| format!("w{}\t{n:0400}\n", n % 997);
-    kit.input("a.txt", (0..100_000).map(line).collect::<String>().as_bytes());
+    fixture.input("a.txt", (0..100_000).map(line).collect::<String>().as_bytes());
     let sum = "awk -F '\t' '{ n[$1] += $2 } END { for (k in n) print k \"\t\" n[k] }'";
-    let job = Job { memory: 128 << 20, split: 1 << 30, reducer: program(COUNT[1]), ..Kit::job() };
-    let plain = kit.run(&job).expect("it runs");
-    let combined = kit.run(&Job { combiner: program(sum), ..job }).expect("it runs");
+    let job =
+        Job { memory: 128 << 20, split: 1 << 30, reducer: program(COUNT[1]), ..Fixture::job() };
+    let plain = fixture.run(&job).expect("it runs");
+    let combined = fixture.run(&Job { combiner: program(sum), ..job }).expect("it runs");
     assert_eq!(plain.totals.map.lines, 100_000);
     let lines = combined.totals.map.lines;
     assert!(
@@ -91,7 +96,7 @@ fn combiner_does_not_change_the_result() {
 
 #[test]
 fn compressed_input_matches_plain_input() {
-    let kit = Kit::new();
+    let fixture = Fixture::new();
     let text: String = (0..30_000).map(|n| format!("line {n}\t{}\n", n * n)).collect();
     let halves = text.as_bytes().split_at(text.len() / 3);
     let gzip = |bytes: &[u8]| {
@@ -107,83 +112,83 @@ fn compressed_input_matches_plain_input() {
         compress_to_vec(bytes, CompressionLevel::Fastest)
     };
     // Each file is two concatenated streams, and the zstd file has a skippable frame.
-    kit.input("a.gz", &[gzip(halves.0), gzip(halves.1)].concat());
-    kit.input("b.bz2", &[bzip2(halves.0), bzip2(halves.1)].concat());
+    fixture.input("a.gz", &[gzip(halves.0), gzip(halves.1)].concat());
+    fixture.input("b.bz2", &[bzip2(halves.0), bzip2(halves.1)].concat());
     let skipped = b"\x50\x2a\x4d\x18\x03\0\0\0abc".to_vec();
-    kit.input("c.zst", &[zstd(halves.0), skipped, zstd(halves.1)].concat());
-    let job = Job { reduces: 0, split: 1_000, ..Kit::job() };
-    let parts = kit.run(&job).expect("it runs").parts;
+    fixture.input("c.zst", &[zstd(halves.0), skipped, zstd(halves.1)].concat());
+    let job = Job { reduces: 0, split: 1_000, ..Fixture::job() };
+    let parts = fixture.run(&job).expect("it runs").parts;
     assert!(parts.len() == 3 && parts.iter().all(|part| part == text.as_bytes()));
     for name in ["a.gz", "b.bz2", "c.zst"] {
-        let path = kit.folder().join("in").join(name);
+        let path = fixture.dir().join("in").join(name);
         let whole = std::fs::read(&path).expect("a file");
         std::fs::write(&path, &whole[..whole.len() - 9]).expect("it is written");
-        let why = format!("{:?}", kit.fails(&job).cause);
+        let why = format!("{:?}", fixture.fails(&job).cause);
         assert!(why.contains("Final") && why.contains(name), "{why}");
         std::fs::write(&path, whole).expect("it is written");
     }
-    kit.input("d.xz", b"");
-    assert_eq!(kit.prepare(&["in"], &job).expect_err("it is refused").exit_code(), 2);
+    fixture.input("d.xz", b"");
+    assert_eq!(fixture.prepare(&["in"], &job).expect_err("it is refused").exit_code(), 2);
 }
 
 /// Covers several sorted runs from one map, and more files than one merge pass reads.
 #[test]
 fn input_larger_than_memory_is_sorted() {
-    let kit = Kit::new();
+    let fixture = Fixture::new();
     let mut rng = synod_base::Rng::new(7);
     for file in 0..80 {
         let line = |n: u32| format!("{:04}\t{file}.{n}\n", rng.below(5_000));
-        kit.input(&format!("{file:02}"), (0..3_000).map(line).collect::<String>().as_bytes());
+        fixture.input(&format!("{file:02}"), (0..3_000).map(line).collect::<String>().as_bytes());
     }
     let long = "x".repeat(2_000);
     let line = |_| format!("{:04}\t{long}\n", rng.below(5_000));
-    kit.input("large", (0..20_000).map(line).collect::<String>().as_bytes());
-    let wanted = kit.pipeline("cat", "cat");
-    let job = Job { memory: 128 << 20, split: 1 << 30, ..Kit::job() };
-    let done = kit.run(&job).expect("it runs");
+    fixture.input("large", (0..20_000).map(line).collect::<String>().as_bytes());
+    let wanted = fixture.pipeline("cat", "cat");
+    let job = Job { memory: 128 << 20, split: 1 << 30, ..Fixture::job() };
+    let done = fixture.run(&job).expect("it runs");
     assert!(done.parts == [wanted], "the order is another");
     assert_eq!(done.totals.reduce.lines, 260_000);
 }
 
 #[test]
 fn handles_bom_line_endings_and_binary_input() {
-    let kit = Kit::new();
-    kit.input("1", b"\xef\xbb\xbfwindows\t1\r\nmac\t2\rno tab\r\n\r\nlast\t3");
-    kit.input("2", b"bytes\t\xff\x00\n");
+    let fixture = Fixture::new();
+    fixture.input("1", b"\xef\xbb\xbfwindows\t1\r\nmac\t2\rno tab\r\n\r\nlast\t3");
+    fixture.input("2", b"bytes\t\xff\x00\n");
     // Lines without a tab get one, and an empty line is a key.
     let wanted = b"\t\nbytes\t\xff\x00\nlast\t3\nmac\t2\nno tab\t\nwindows\t1\n";
     for mapper in ["", "cat"] {
-        let job = Job { mapper: program(mapper), ..Kit::job() };
-        assert_eq!(kit.run(&job).expect("it runs").parts, [wanted.to_vec()], "{mapper}");
+        let job = Job { mapper: program(mapper), ..Fixture::job() };
+        assert_eq!(fixture.run(&job).expect("it runs").parts, [wanted.to_vec()], "{mapper}");
     }
-    let job = Job { reduces: 0, mapper: program("cat"), ..Kit::job() };
-    let parts = kit.run(&job).expect("it runs").parts;
+    let job = Job { reduces: 0, mapper: program("cat"), ..Fixture::job() };
+    let parts = fixture.run(&job).expect("it runs").parts;
     assert_eq!(parts[0], b"windows\t1\nmac\t2\nno tab\t\n\t\nlast\t3\n");
     // As in Hadoop's `KeyValueTextInputFormat`.
-    kit.input("1", b"one,two,three\r\nfour\n");
+    fixture.input("1", b"one,two,three\r\nfour\n");
     let job = Job { pairs: Some(b','), mapper: program("sed s/^/+/"), ..job };
-    assert_eq!(kit.run(&job).expect("it runs").parts[0], b"+one\ttwo,three\n+four\t\n");
+    assert_eq!(fixture.run(&job).expect("it runs").parts[0], b"+one\ttwo,three\n+four\t\n");
 }
 
 #[test]
 fn reducer_without_input_runs_but_produces_no_output() {
-    let kit = Kit::new();
-    kit.input("empty", b"");
+    let fixture = Fixture::new();
+    fixture.input("empty", b"");
     let reducer = program("cat; echo never; echo reporter:counter:g,runs,1 >&2");
-    let done = kit.run(&Job { reducer, reduces: 2, ..Kit::job() }).expect("it runs");
+    let done = fixture.run(&Job { reducer, reduces: 2, ..Fixture::job() }).expect("it runs");
     assert_eq!(done.parts, [b"", b""]);
     assert_eq!(done.totals.reduce.counters["g"]["runs"], 2);
 }
 
 #[test]
 fn task_details_are_passed_in_the_environment() {
-    let kit = Kit::new();
-    kit.input("a", b"x\n");
+    let fixture = Fixture::new();
+    fixture.input("a", b"x\n");
     let script = "cat >/dev/null; basename \"$map_input_file\"; echo $mapreduce_task_partition \
                   $mapred_reduce_tasks $COLOUR; echo side >$mapreduce_task_output_dir/side";
     let env = [("COLOUR".to_owned(), "red".to_owned())].into();
-    let job = Job { mapper: program(script), reduces: 0, env, ..Kit::job() };
-    let done = kit.run(&job).expect("it runs");
+    let job = Job { mapper: program(script), reduces: 0, env, ..Fixture::job() };
+    let done = fixture.run(&job).expect("it runs");
     assert_eq!(done.parts, [b"a\t\n0 0 red\t\n"]);
     assert_eq!(std::fs::read(done.output.join("side")).expect("a file"), b"side\n");
 }
@@ -191,19 +196,19 @@ fn task_details_are_passed_in_the_environment() {
 /// Lines from different files stay separate, even without a final newline, and keep the file order.
 #[test]
 fn small_files_share_tasks() {
-    let kit = Kit::new();
+    let fixture = Fixture::new();
     let names: Vec<String> = (0..300).map(|n| format!("{n:03}")).collect();
-    names.iter().for_each(|name| kit.input(name, format!("a {name}\r\nb {name}").as_bytes()));
+    names.iter().for_each(|name| fixture.input(name, format!("a {name}\r\nb {name}").as_bytes()));
     let wanted = |line: fn(&String) -> String| names.iter().map(line).collect::<String>();
-    let job = Job { reduces: 0, mapper: program("cat"), ..Kit::job() };
-    let done = kit.run(&job).expect("it runs");
+    let job = Job { reduces: 0, mapper: program("cat"), ..Fixture::job() };
+    let done = fixture.run(&job).expect("it runs");
     let lines = wanted(|name| format!("a {name}\t\nb {name}\t\n"));
     assert_eq!(done.parts.concat(), lines.as_bytes());
     assert_eq!((done.totals.maps, done.totals.map.read), (9, 300 * 12));
     // A mapper that reads its input file name runs once per file, and may omit the final newline.
-    kit.file("own.sh", b"read line; printf %s \"$(basename $mapreduce_map_input_file) $line\"");
+    fixture.file("own.sh", b"read line; printf %s \"$(basename $mapreduce_map_input_file) $line\"");
     let asks = Job { mapper: ["sh", "own.sh"].map(str::to_owned).to_vec(), ..job.clone() };
-    let done = kit.run(&asks).expect("it runs");
+    let done = fixture.run(&asks).expect("it runs");
     let lines = wanted(|name| format!("{name} a {name}\t\n"));
     assert_eq!(done.parts.concat(), lines.as_bytes());
     assert!((64..=75).contains(&done.totals.maps), "{}", done.totals.maps);
@@ -211,39 +216,39 @@ fn small_files_share_tasks() {
     let script = "while read a b; do [ \"$a $b\" != 'b 033' ] || exit 3; echo $a; done";
     for per_file in [false, true] {
         let bad = Job { mapper: program(script), attempts: 2, per_file, ..job.clone() };
-        let failure = kit.fails(&bad);
+        let failure = fixture.fails(&bad);
         let FailureCause::Program(broken) = failure.cause else { panic!("{failure:?}") };
         let line = broken.record.expect("a line").line;
-        let plan = kit.prepare(&["in"], &bad).expect("it begins").plan;
+        let plan = fixture.prepare(&["in"], &bad).expect("it begins").plan;
         let split = &plan.splits[failure.task.number as usize];
         let (piece, line) = locate_line(split, line).expect("a file");
         assert!(piece.path.ends_with("/033") && line == 2, "{piece:?} {line}");
-        let done = kit.run(&Job { skip_bad: 1, ..bad }).expect("it runs");
+        let done = fixture.run(&Job { skip_bad: 1, ..bad }).expect("it runs");
         assert_eq!(done.totals.map.lines, 599);
     }
 }
 
 #[test]
 fn failure_reports_the_input_line_and_stderr() {
-    let kit = Kit::new();
+    let fixture = Fixture::new();
     let text: String = (1..=2_000).map(|n| format!("line {n}\n")).collect();
-    kit.input("a", text.as_bytes());
+    fixture.input("a", text.as_bytes());
     let script = "while read a b; do if [ $b = 1234 ]; then echo no $b >&2; exit 3; fi; done";
-    let job = Job { mapper: program(script), attempts: 2, ..Kit::job() };
-    let failure = kit.fails(&job);
+    let job = Job { mapper: program(script), attempts: 2, ..Fixture::job() };
+    let failure = fixture.fails(&job);
     let FailureCause::Program(broken) = failure.cause else { panic!("{failure:?}") };
     assert_eq!((&*broken.end, &*broken.stderr), ("exit code 3", &["no 1234".to_owned()][..]));
     let record = broken.record.expect("a line");
     assert_eq!((record.text.as_str(), record.line), ("line 1234", 1_234));
     // A failed job does not block the output directory for the next run.
-    assert!(kit.run(&Kit::job()).is_ok());
+    assert!(fixture.run(&Fixture::job()).is_ok());
 }
 
 #[test]
 fn bad_lines_are_skipped_when_enabled() {
-    let kit = Kit::new();
+    let fixture = Fixture::new();
     let line = |n: u32| format!("line {n} {}\n", "x".repeat(90));
-    kit.input("a", (1..=20_000).map(line).collect::<String>().as_bytes());
+    fixture.input("a", (1..=20_000).map(line).collect::<String>().as_bytes());
     // Python handles each line as it arrives; awk would read ahead.
     let script = "import sys
 for line in sys.stdin:
@@ -251,12 +256,12 @@ for line in sys.stdin:
     if number in ('3000', '19000'): sys.exit(3)
     print(number + '\\t1')";
     let mapper = ["python3", "-c", script].map(str::to_owned).to_vec();
-    let job = Job { mapper, attempts: 2, split: 1 << 30, ..Kit::job() };
+    let job = Job { mapper, attempts: 2, split: 1 << 30, ..Fixture::job() };
     assert!(matches!(
-        kit.fails(&Job { skip_bad: 1, ..job.clone() }).cause,
+        fixture.fails(&Job { skip_bad: 1, ..job.clone() }).cause,
         FailureCause::Program(_)
     ));
-    let done = kit.run(&Job { skip_bad: 2, ..job }).expect("it runs");
+    let done = fixture.run(&Job { skip_bad: 2, ..job }).expect("it runs");
     assert_eq!((done.totals.reduce.lines, done.totals.failed), (19_998, 4));
     let skipped = std::fs::read(done.output.join("_skipped/m-00000")).expect("a file");
     assert_eq!(skipped, [line(3_000), line(19_000)].concat().as_bytes());
@@ -264,13 +269,16 @@ for line in sys.stdin:
 
 #[test]
 fn handles_missing_hanging_and_early_exiting_programs() {
-    let kit = Kit::new();
-    kit.input("a", b"x\n");
-    kit.file("dos.sh", b"#!/bin/sh\r\ncat\r\n");
-    kit.file("bare.sh", b"cat\n");
+    let fixture = Fixture::new();
+    fixture.input("a", b"x\n");
+    fixture.file("dos.sh", b"#!/bin/sh\r\ncat\r\n");
+    fixture.file("bare.sh", b"cat\n");
     let why = |words: &[&str], quiet_s| {
         let mapper = words.iter().map(|w| (*w).to_owned()).collect();
-        format!("{:?}", kit.fails(&Job { mapper, quiet_s, attempts: 1, ..Kit::job() }).cause)
+        format!(
+            "{:?}",
+            fixture.fails(&Job { mapper, quiet_s, attempts: 1, ..Fixture::job() }).cause
+        )
     };
     assert!(why(&["nowhere"], 0).contains("neither among the job's files nor in PATH"));
     assert!(why(&["./dos.sh"], 0).contains("its first line ends with CR LF"));
@@ -278,22 +286,22 @@ fn handles_missing_hanging_and_early_exiting_programs() {
     assert!(why(&["sh", "-c", "kill -9 $$"], 0).contains("ended by signal 9"));
     // A script without a shebang runs in the shell.
     let mapper = vec!["./bare.sh".to_owned()];
-    assert_eq!(kit.run(&Job { mapper, ..Kit::job() }).expect("it runs").parts, [b"x\t\n"]);
+    assert_eq!(fixture.run(&Job { mapper, ..Fixture::job() }).expect("it runs").parts, [b"x\t\n"]);
     // A program may end before it has read everything.
-    kit.input("b", "many\n".repeat(1 << 19).as_bytes());
-    let job = Job { mapper: program("head -n 1"), ..Kit::job() };
-    assert_eq!(kit.run(&job).expect("it runs").parts, [b"many\t\nx\t\n"]);
+    fixture.input("b", "many\n".repeat(1 << 19).as_bytes());
+    let job = Job { mapper: program("head -n 1"), ..Fixture::job() };
+    assert_eq!(fixture.run(&job).expect("it runs").parts, [b"many\t\nx\t\n"]);
 }
 
 /// Flips a bit in a map's output before the reducer reads it.
 #[test]
 fn corrupt_map_output_is_recomputed() {
-    let kit = Kit::new();
+    let fixture = Fixture::new();
     let text: String = (0..3_000).map(|n| format!("{}\t{n}\n", n % 77)).collect();
     for name in ["a", "b", "c"] {
-        kit.input(name, text.as_bytes());
+        fixture.input(name, text.as_bytes());
     }
-    let job = kit.prepare(&["in"], &Kit::job()).expect("it begins");
+    let job = fixture.prepare(&["in"], &Fixture::job()).expect("it begins");
     let stop = CancelHandle::default();
     let (plan, log, on_read) = (&job.plan, &|_, _: &[u8]| {}, &|_, _| {});
     let (mut tasks, mut damaged, mut ran) = (TaskTracker::new(3, 1, 4), false, Vec::new());
@@ -323,30 +331,30 @@ fn corrupt_map_output_is_recomputed() {
     assert_eq!(ran, ["m-00000", "m-00001", "m-00002", "r-00000", "m-00001", "r-00000"]);
     let output = finish(job, tasks.reports());
     let part = std::path::Path::new(&output).join("part-00000");
-    assert!(std::fs::read(part).expect("a part") == kit.pipeline("cat", "cat"));
+    assert!(std::fs::read(part).expect("a part") == fixture.pipeline("cat", "cat"));
 }
 
 #[test]
 fn invalid_jobs_are_rejected_with_hadoop_exit_codes() {
-    let kit = Kit::new();
+    let fixture = Fixture::new();
     let code = |input: &str, job: &Job| {
-        let refused = kit.prepare(&[input], job).expect_err("it is refused");
+        let refused = fixture.prepare(&[input], job).expect_err("it is refused");
         (refused.exit_code(), refused.to_string())
     };
-    assert_eq!(code("nothing*", &Kit::job()).0, 2);
-    kit.input("a", b"x\n");
-    assert_eq!(code("in", &Job { reduces: 1 << 20, ..Kit::job() }).0, 3);
-    std::fs::create_dir(kit.folder().join("in/inner")).expect("a folder");
-    let (number, why) = code("in", &Kit::job());
+    assert_eq!(code("nothing*", &Fixture::job()).0, 2);
+    fixture.input("a", b"x\n");
+    assert_eq!(code("in", &Job { reduces: 1 << 20, ..Fixture::job() }).0, 3);
+    std::fs::create_dir(fixture.dir().join("in/inner")).expect("a directory");
+    let (number, why) = code("in", &Fixture::job());
     assert!(number == 2 && why.contains("recursive = true"), "{why}");
     // A missing reducer is reported before the maps run.
-    let misspelled = Job { reducer: vec!["./redcue.sh".into()], ..Kit::job() };
+    let misspelled = Job { reducer: vec!["./redcue.sh".into()], ..Fixture::job() };
     let (number, why) = code("in/a", &misspelled);
-    assert!(number == 3 && why.contains("redcue.sh is not there"), "{why}");
+    assert!(number == 3 && why.contains("redcue.sh does not exist"), "{why}");
     // Two jobs cannot share an output directory, and a completed output is not overwritten.
-    let first = kit.prepare(&["in/a"], &Kit::job()).expect("it begins");
-    assert!(matches!(kit.prepare(&["in/a"], &Kit::job()), Err(JobError::Exists(_))));
+    let first = fixture.prepare(&["in/a"], &Fixture::job()).expect("it begins");
+    assert!(matches!(fixture.prepare(&["in/a"], &Fixture::job()), Err(JobError::Exists(_))));
     finish(first, &BTreeMap::new());
-    let (number, why) = code("in/a", &Kit::job());
+    let (number, why) = code("in/a", &Fixture::job());
     assert!(number == 4 && why.contains("exists; remove it"), "{why}");
 }

@@ -135,7 +135,7 @@ pub async fn run_until(
                 // Log each distinct error once, not on every retry.
                 let why = e.to_string();
                 if why != last_error {
-                    config.log(&format!("has no session, and goes on trying: {why}"));
+                    config.log(&format!("cannot open a session, retrying: {why}"));
                     last_error = why;
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -159,9 +159,9 @@ pub async fn run_until(
 /// Logs once that the cluster does not respond. Never returns.
 async fn warn_if_unresponsive(config: &InstanceConfig, last_error: &mut String) -> Infallible {
     tokio::time::sleep(WARN_AFTER).await;
-    let why = "the cluster does not answer; has it a quorum?";
+    let why = "the cluster does not answer; check that it has a quorum";
     if why != last_error {
-        config.log(&format!("has no session, and goes on trying: {why}"));
+        config.log(&format!("cannot open a session, retrying: {why}"));
         why.clone_into(last_error);
     }
     std::future::pending().await

@@ -46,7 +46,7 @@ pub async fn register(
                     log_once(
                         config,
                         &mut last_message,
-                        format!("waits for the end of another: {why}"),
+                        format!("waits for another instance of the same name to expire: {why}"),
                     );
                 }
             }
@@ -71,7 +71,7 @@ fn log_once(config: &InstanceConfig, last_message: &mut String, message: String)
 pub fn permanent_error(e: &Error) -> Option<String> {
     let Error::Refused(status) = e else { return None };
     match status.code() {
-        Code::Unimplemented => Some("this server knows no services: it is not Synod".into()),
+        Code::Unimplemented => Some("this server has no service registry: it is not Synod".into()),
         Code::FailedPrecondition | Code::InvalidArgument | Code::OutOfRange => Some(words(status)),
         _ => None,
     }

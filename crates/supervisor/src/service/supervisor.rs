@@ -127,16 +127,16 @@ impl<'a> Supervisor<'a> {
             self.retry_if_due(health);
             let runs = self.config.command.is_empty() || self.child.is_some();
             inbox.is_running.send_if_modified(|before| std::mem::replace(before, runs) != runs);
-            let duty = self.role.action(self.now_ms());
-            if self.active && duty != InstanceAction::Serve {
+            let action = self.role.action(self.now_ms());
+            if self.active && action != InstanceAction::Serve {
                 self.demote(StopMode::Graceful).await;
                 continue;
             }
-            if !self.active && duty == InstanceAction::Serve {
+            if !self.active && action == InstanceAction::Serve {
                 self.promote(&inbox.interrupt).await;
                 continue;
             }
-            match duty {
+            match action {
                 InstanceAction::Contend if campaign.is_none() => {
                     let (session, name) = (self.session, leader_lock_name(&self.config.service));
                     let options = LockOptions {
@@ -150,7 +150,7 @@ impl<'a> Supervisor<'a> {
                 InstanceAction::Idle => campaign = None,
                 _ => {}
             }
-            let rested = self.started + Duration::from_millis(self.role.idle_until_ms());
+            let idle_until = self.started + Duration::from_millis(self.role.idle_until_ms());
             let steady = self.command_started + STABLE_AFTER;
             tokio::select! {
                 biased;
@@ -169,13 +169,13 @@ impl<'a> Supervisor<'a> {
                         Ok(lock) => self.become_leader(lock),
                         Err(Error::SessionOver) => return SessionEnd::Lost,
                         Err(e) => {
-                            self.config.log(&format!("cannot contend: {e}"));
+                            self.config.log(&format!("cannot campaign for leadership: {e}"));
                             self.step_aside(CAMPAIGN_RETRY_DELAY);
                         }
                     }
                 }
                 () = await_pending(&mut self.deposed) => {
-                    self.config.log("has lost the office: it was taken from it");
+                    self.config.log("was deposed as leader");
                     // Another instance may already be active.
                     self.demote(StopMode::Immediate).await;
                 }
@@ -194,7 +194,7 @@ impl<'a> Supervisor<'a> {
                     self.crashes = 0;
                     self.republish_health(health);
                 }
-                () = tokio::time::sleep_until(rested), if rested > Instant::now() => {}
+                () = tokio::time::sleep_until(idle_until), if idle_until > Instant::now() => {}
             }
         }
     }
@@ -204,7 +204,7 @@ impl<'a> Supervisor<'a> {
         self.crashes += 1;
         let why = match self.crashes {
             1 => format!("its command ended ({code})"),
-            ends => format!("its command has ended {ends} times soon after its start ({code})"),
+            ends => format!("its command exited {ends} times shortly after starting ({code})"),
         };
         self.config.log(&format!("is no longer active: {why}"));
         // Demote now. After a delay the backoff could be over, leaving the instance active without
@@ -433,7 +433,7 @@ impl<'a> Supervisor<'a> {
                 () = self.session.closer_than(self.session.kill_margin()) => {
                     break "the session is in doubt".to_owned();
                 }
-                () = await_pending(&mut self.deposed) => break "the office was taken from it".to_owned(),
+                () = await_pending(&mut self.deposed) => break "it was deposed as leader".to_owned(),
                 _ = interrupt.wait_for(|i| *i) => break "interrupted".to_owned(),
                 () = tokio::time::sleep_until(deadline) => break self.timeout_error(hook),
             }
@@ -444,7 +444,7 @@ impl<'a> Supervisor<'a> {
 
     /// Formats a hook's timeout error.
     fn timeout_error(&self, hook: &str) -> String {
-        format!("{hook}: not done within {} s", HOOK_TIMEOUT.as_secs())
+        format!("{hook}: timed out after {} s", HOOK_TIMEOUT.as_secs())
     }
 
     /// Runs the demote hook without a watchdog. Only its timeout interrupts it.

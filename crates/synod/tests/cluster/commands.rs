@@ -295,11 +295,11 @@ fn connection_errors_name_the_unreachable_endpoint() {
     agent.args(register).stdout(Stdio::null()).stderr(log.reopen().expect("the file"));
     let _agent = Process::spawn(&mut agent);
     let read = || std::fs::read_to_string(log.path()).expect("the file");
-    wait_until("the agent's report", || read().contains("has no session"));
+    wait_until("the agent's report", || read().contains("cannot open a session"));
     // The agent retries meanwhile, and must not repeat the message.
     std::thread::sleep(Duration::from_secs(2));
     let told = read();
-    assert_eq!(told.matches("has no session").count(), 1, "{told}");
+    assert_eq!(told.matches("cannot open a session").count(), 1, "{told}");
     assert!(told.contains(&away), "{told}");
 }
 

@@ -206,7 +206,7 @@ fn gpus_ports_and_licences_are_allocated_exclusively() {
     let named = format!("web={}", first + 1);
     let (ok, _, err) =
         job(&cluster, &["run", "--name", "d", "--port", &named, "--command", "true"]);
-    assert!(!ok && err.contains("is used by a program that is no task"), "{err}");
+    assert!(!ok && err.contains("in use by a process that Synod did not start"), "{err}");
     drop(taken);
     done(&cluster, &["stop", "holder"]);
     end(cluster);
@@ -281,7 +281,7 @@ fn scheduler_respects_queues_and_preferences() {
     assert!(told.contains("2 of 4 tasks would wait"), "{told}");
     assert!(told.contains("queue batch has 50.0 % of the cluster, and may have 50 %"), "{told}");
     let (ok, _, err) = job(&cluster, &["queue", "batch", "--min", "60%"]);
-    assert!(!ok && err.contains("min is at most max"), "{err}");
+    assert!(!ok && err.contains("min must not exceed max"), "{err}");
     end(cluster);
 }
 

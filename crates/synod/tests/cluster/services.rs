@@ -131,7 +131,7 @@ fn health_distinguishes_slow_start_from_crash_loop() {
     let _serves = register("serves", &["--check", &check, "--", "sh", "-c", &serve]);
     let _ends = register("ends", &["--", "sh", "-c", "sleep 0.2; exit 3"]);
     until("its port answers", || with(&at, "healthy").contains(&"serves".to_owned()));
-    let why = "times soon after its start (exit status: 3)";
+    let why = "times shortly after starting (exit status: 3)";
     until("its ends", || with(&at, why) == ["ends"]);
     std::thread::sleep(Duration::from_millis(500));
     assert_eq!(
