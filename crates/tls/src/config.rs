@@ -278,19 +278,22 @@ async fn watch_files(tls: Weak<Tls>) {
         match tls.reload() {
             Ok(false) => {}
             Ok(true) => {
-                tracing::info!(file, "new connections use the certificate that is there now");
+                tracing::info!(file, "reloaded the TLS certificate");
                 tls.warn_if_expired();
             }
-            Err(error) => tracing::warn!(file, error, "the certificate stays as it was"),
+            Err(error) => tracing::warn!(
+                file,
+                error,
+                "cannot reload the TLS certificate; keeping the previous one"
+            ),
         }
     }
 }
 
 fn contents(options: &TlsOptions) -> Result<Vec<Vec<u8>>, String> {
     let TlsOptions { cert, key, ca, crl, .. } = options;
-    let read = |path: &PathBuf| match path.as_os_str().is_empty() {
-        true => Ok(Vec::new()),
-        false => crate::pem::read(path),
+    let read = |path: &PathBuf| {
+        if path.as_os_str().is_empty() { Ok(Vec::new()) } else { crate::pem::read(path) }
     };
     let (own_cert, own_key) = options.outgoing.as_ref().map_or((cert, key), |(c, k)| (c, k));
     [cert, key, own_cert, own_key, ca, crl].into_iter().map(read).collect()
@@ -299,7 +302,7 @@ fn contents(options: &TlsOptions) -> Result<Vec<Vec<u8>>, String> {
 fn load(options: &TlsOptions, contents: Vec<Vec<u8>>) -> Result<Loaded, String> {
     let TlsOptions { cert: cert_file, key: key_file, ca: ca_file, crl: crl_file, .. } = options;
     let [cert, key, dialling_cert, dialling_key, ca, crl] = &contents[..] else {
-        return Err("TLS needs a certificate and the key to it".into());
+        return Err("TLS needs a certificate and its private key".into());
     };
     let named = |path: &Path, pem: &[u8]| {
         parse_certificates(pem).map_err(|e| format!("{}: {e}", path.display()))
@@ -311,7 +314,7 @@ fn load(options: &TlsOptions, contents: Vec<Vec<u8>>) -> Result<Loaded, String> 
         let expires = expiry(&chain);
         let fitted = crate::pem::certified_key(chain, &secret).map_err(|e| {
             let why = crate::pem::explain_mismatch(&e);
-            format!("{} and {} do not fit: {why}", cert_file.display(), key_file.display())
+            format!("{} and {} do not match: {why}", cert_file.display(), key_file.display())
         })?;
         Ok::<_, String>((fitted, expires))
     };
@@ -319,26 +322,20 @@ fn load(options: &TlsOptions, contents: Vec<Vec<u8>>) -> Result<Loaded, String> 
     let files = options.outgoing.as_ref().map_or((cert_file, key_file), |(cert, key)| (cert, key));
     let (dialling, dialling_expires) = load_pair(files, dialling_cert, dialling_key)?;
     let expires = expires.min(dialling_expires);
-    let roots = match ca_file.as_os_str().is_empty() {
-        true => Vec::new(),
-        false => named(ca_file, ca)?,
-    };
+    let roots = if ca_file.as_os_str().is_empty() { Vec::new() } else { named(ca_file, ca)? };
     let of_ca = |why: String| format!("{}: {why}", ca_file.display());
-    let revoked = match crl_file.as_os_str().is_empty() {
-        true => BTreeSet::new(),
-        false => parse_crl(crl_file, crl)?,
-    };
+    let revoked =
+        if crl_file.as_os_str().is_empty() { BTreeSet::new() } else { parse_crl(crl_file, crl)? };
     let ResolvedCiphers { provider, versions } = options.cipher_policy.resolve()?;
     let server = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&versions)
         .map_err(|e| e.to_string())?;
-    let server = match roots.is_empty() {
-        true => server.with_no_client_auth(),
-        false => {
-            let clients = verify::client_verifier(&roots, options.client_cert_optional, &provider)
-                .map_err(of_ca)?;
-            server.with_client_cert_verifier(clients)
-        }
+    let server = if roots.is_empty() {
+        server.with_no_client_auth()
+    } else {
+        let clients = verify::client_verifier(&roots, options.client_cert_optional, &provider)
+            .map_err(of_ca)?;
+        server.with_client_cert_verifier(clients)
     };
     let mut server = server.with_cert_resolver(own);
     server.alpn_protocols = options.protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
@@ -380,5 +377,5 @@ pub(crate) const DAMAGED_CERTIFICATE: &str = "a certificate in it is damaged";
 pub(crate) fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let all = all.map_err(|_| DAMAGED_CERTIFICATE.to_owned())?;
-    if all.is_empty() { Err("there is no certificate in PEM".into()) } else { Ok(all) }
+    if all.is_empty() { Err("it contains no PEM certificate".into()) } else { Ok(all) }
 }

@@ -74,7 +74,9 @@ impl JwtSigner {
         else {
             let known: Vec<_> = ALGORITHMS.iter().map(|m| m.0).collect();
             let known = known.join(", ");
-            return Err(format!("there is no method {method:?}: say HS256, HS384, HS512, {known}"));
+            return Err(format!(
+                "unknown signing method {method:?}: expected HS256, HS384, HS512, {known}"
+            ));
         };
         let own = private
             .map(|path| load_private_key(path, &crate::pem::read(path)?, scheme))
@@ -84,7 +86,7 @@ impl JwtSigner {
         let given = public.map(|path| public_key(path, &crate::pem::read(path)?)).transpose()?;
         let public = match (given, of_own) {
             (Some(given), Some(own)) if given != own => {
-                return Err("pub-key and priv-key do not belong together".into());
+                return Err("pub-key does not match priv-key".into());
             }
             (given, own) => given.or(own).ok_or("it needs priv-key, or pub-key to only verify")?,
         };
@@ -136,12 +138,14 @@ fn load_private_key(
     pem: &[u8],
     scheme: SignatureScheme,
 ) -> Result<Arc<dyn SigningKey>, String> {
-    let bad = |e: &dyn std::fmt::Display| format!("{} has no key for this: {e}", path.display());
+    let bad = |e: &dyn std::fmt::Display| {
+        format!("{} has no key for this signing method: {e}", path.display())
+    };
     let key = PrivateKeyDer::from_pem_slice(pem).map_err(|e| bad(&e))?;
     let key = any_key(&key).map_err(|e| bad(&e))?;
     match key.choose_scheme(&[scheme]) {
         Some(_) => Ok(key),
-        None => Err(bad(&"it is of another kind")),
+        None => Err(bad(&"wrong key type")),
     }
 }
 
@@ -241,7 +245,7 @@ mod tests {
                 let signature = vec![byte; 2 * scalar_bytes];
                 assert_eq!(
                     der_to_fixed(&fixed_to_der(&signature, scalar_bytes), scalar_bytes)
-                        .expect("it"),
+                        .expect("the path exists"),
                     signature
                 );
             }
@@ -256,10 +260,10 @@ mod tests {
             JwtSigner::open(method, public, private).err().expect("refused")
         };
         let (cert, key, other) = (pem("server.pem"), pem("server.key"), pem("client.pem"));
-        assert!(refused("none", None, None).contains("no method \"none\""));
+        assert!(refused("none", None, None).contains("unknown signing method \"none\""));
         assert!(refused("ES256", None, None).contains("priv-key"));
         assert!(refused("HS256", Some(&cert), None).contains("priv-key"));
-        assert!(refused("RS256", None, Some(&key)).contains("another kind"));
+        assert!(refused("RS256", None, Some(&key)).contains("wrong key type"));
         assert!(refused("ES256", Some(&other), Some(&key)).contains("together"));
     }
 }
