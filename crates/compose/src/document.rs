@@ -61,10 +61,7 @@ fn parse_yaml(text: &str) -> Result<Value, String> {
     };
     let root: Value = serde_saphyr::from_str_with_options(&dotenv::normalize(text), options)
         .map_err(|error| format!("invalid YAML: {error}"))?;
-    match root.is_object() {
-        true => Ok(root),
-        false => Err("expected a mapping with `services`".into()),
-    }
+    if root.is_object() { Ok(root) } else { Err("expected a mapping with `services`".into()) }
 }
 
 fn project_name(

@@ -61,9 +61,10 @@ pub fn plan<'a>(
         if active.is_some_and(|record| !belongs_to(&record.job, &project.name)) {
             conflict(format!("job {name} is not part of this application; use --project-name"));
         } else if active.is_some_and(|record| record.job.stays != service.job.stays) {
-            let change = match service.job.stays {
-                true => "a one-off job, and cannot become a service",
-                false => "a service, and cannot become a one-off job",
+            let change = if service.job.stays {
+                "a one-off job, and cannot become a service"
+            } else {
+                "a service, and cannot become a one-off job"
             };
             conflict(format!(
                 "job {name} is {change} until it has ended; `synod job stop {name}` stops it"
@@ -113,9 +114,10 @@ fn compare(
     }
     let changes = record.changed_fields(job);
     let [waiting, running, _, failed] = view.task_counts(record);
-    let has_failed = match job.stays {
-        true => view.failure(record, now_ms).is_some(),
-        false => waiting + running == 0 && failed > 0,
+    let has_failed = if job.stays {
+        view.failure(record, now_ms).is_some()
+    } else {
+        waiting + running == 0 && failed > 0
     };
     match (changes.is_empty(), has_failed) {
         (false, _) => (Action::Update, changes),

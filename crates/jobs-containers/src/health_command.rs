@@ -43,9 +43,10 @@ impl ContainerRuntime {
         };
         let status = status.map_err(|e| format!("cannot wait for the health check: {e}"))?;
         let output = format!("{stdout}{stderr}");
-        match status.success() {
-            true => Ok(()),
-            false => Err(format!("the health check failed ({status}): {:?}", output.trim())),
+        if status.success() {
+            Ok(())
+        } else {
+            Err(format!("the health check failed ({status}): {:?}", output.trim()))
         }
     }
 }

@@ -131,7 +131,7 @@ impl ImageCache {
         for CacheEntry { path: dir, .. } in unused.into_iter().skip(UNUSED_MAX) {
             if let Err(e) = self.unpacked.evict(&dir) {
                 let file = dir.display();
-                tracing::warn!(%file, error = %e, "an image that nobody uses cannot be removed");
+                tracing::warn!(%file, error = %e, "cannot remove an unused image");
             }
         }
     }
@@ -194,22 +194,22 @@ mod tests {
 
     #[tokio::test]
     async fn cleanup_keeps_active_and_recently_used_images() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let digest = |number: u8| Digest::from_sha256(&[number; 32]);
         let place = |number: u8| dir.path().join(digest(number).hex());
         let count = UNUSED_MAX as u8 + 3;
         for number in 0..count {
-            fs::create_dir_all(place(number).join(ROOT_DIR)).expect("a folder");
+            fs::create_dir_all(place(number).join(ROOT_DIR)).expect("a directory");
             fs::write(place(number).join(CONFIG_FILE), "{}").expect("a file");
             let used =
                 SystemTime::now() - std::time::Duration::from_secs(1_000 - u64::from(number));
             fs::File::open(place(number)).and_then(|it| it.set_modified(used)).expect("a time");
         }
-        fs::create_dir_all(dir.path().join(format!("{PARTIAL_PREFIX}x"))).expect("a folder");
+        fs::create_dir_all(dir.path().join(format!("{PARTIAL_PREFIX}x"))).expect("a directory");
         let images = Arc::new(ImageCache::open(dir.path()).expect("it opens"));
         let none = || async { Err::<Registry, _>("nobody is asked for what is here".to_owned()) };
-        let held = images.get(&digest(0), none()).await.expect("it is here");
-        drop(images.get(&digest(1), none()).await.expect("it is here"));
+        let held = images.get(&digest(0), none()).await.expect("the image is cached");
+        drop(images.get(&digest(1), none()).await.expect("the image is cached"));
         assert!(images.get(&digest(99), none()).await.is_err_and(|why| why.contains("nobody")));
         images.evict_unused();
         let budget: Vec<u8> = (0..count).filter(|number| place(*number).exists()).collect();
@@ -219,7 +219,7 @@ mod tests {
             budget,
             (0..count).filter(|number| ![2, 3].contains(number)).collect::<Vec<_>>()
         );
-        assert_eq!(fs::read_dir(dir.path()).expect("a folder").count(), budget.len());
+        assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), budget.len());
         drop(held);
     }
 }

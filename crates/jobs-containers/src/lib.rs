@@ -6,7 +6,7 @@
 //! **Invariants**
 //! - An image's directory is complete or absent, and exists as long as a task uses it.
 //! - A task's mounts disappear when its last process exits, for whatever reason.
-//! - An isolated task's network lives in its keeper, and changes no route or firewall rule of the
+//! - An isolated task's network lives in its shim, and changes no route or firewall rule of the
 //!   machine.
 //!
 //! **Must not know**: jobs, the scheduler.

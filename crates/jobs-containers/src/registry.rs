@@ -79,7 +79,7 @@ impl Registry {
                 });
                 let account = account.ok_or_else(|| {
                     format!(
-                        "images are objects, and the cluster does not say how to read them: {e}. Set \
+                        "cannot get credentials for the object store, which holds the images: {e}. Set \
                          AWS_ENDPOINT_URL to a node's objects, and the key pair that `synod object key USER` \
                          prints"
                     )
@@ -98,14 +98,15 @@ impl Registry {
         nodes.sort();
         let urls: Vec<String> = nodes.into_iter().map(|(_, url)| url).collect();
         let Some(credentials) = credentials.filter(|_| !urls.is_empty()) else {
-            return Err("images are objects, and this cluster keeps none: start its nodes with \
+            return Err("this cluster has no object store for images: start its nodes with \
                         --listen-s3-urls"
                 .into());
         };
         let hosts: Vec<String> = urls.iter().map(|url| host_of(url).to_owned()).collect();
-        let endpoint = first_reachable(&urls).await.cloned().ok_or_else(|| {
-            format!("no node answers for objects: {} were asked", hosts.join(", "))
-        })?;
+        let endpoint = first_reachable(&urls)
+            .await
+            .cloned()
+            .ok_or_else(|| format!("cannot reach the object store; tried {}", hosts.join(", ")))?;
         let ca_bundle = variable("AWS_CA_BUNDLE").map(Into::into);
         let account =
             S3Account { endpoint, region: REGION.into(), credentials, token: None, ca_bundle };
@@ -188,13 +189,13 @@ impl Registry {
             // The blob does not carry its media type, so try each.
             let read = MEDIA_TYPES.iter().map(|kind| Manifest::parse(kind, &text));
             let read = read.reduce(|found, next| found.or(next));
-            read.unwrap_or_else(|| Err("no type is known".into())).map_err(io::Error::other)
+            read.unwrap_or_else(|| Err("unknown media type".into())).map_err(io::Error::other)
         };
         let manifest = match read(digest)? {
             Manifest::Index(all) => {
                 let arch = std::env::consts::ARCH;
                 let fit = Descriptor::select(&all, arch).ok_or_else(|| {
-                    io::Error::other(format!("it is not there for Linux on {arch}"))
+                    io::Error::other(format!("it has no variant for linux/{arch}"))
                 })?;
                 read(&fit.digest)?
             }
@@ -205,7 +206,7 @@ impl Registry {
                 check_layer_count(layers.len())?;
                 Ok((self.read_small_blob(&config.digest, CONFIG_MAX)?, layers))
             }
-            Manifest::Index(_) => Err(io::Error::other("a list of lists is no image")),
+            Manifest::Index(_) => Err(io::Error::other("nested image indexes are not supported")),
         }
     }
 }

@@ -22,7 +22,7 @@ const NOT_RUNNABLE: i32 = 126;
 pub fn exec_in_rootfs(image: &Path, bundle: &Path, command: &[String]) -> (i32, String) {
     let prepared = mount_overlay(image, bundle).or_else(|_| copy_image(image, &bundle.join(ROOT)));
     if let Err(e) = prepared {
-        return (NOT_RUNNABLE, format!("the image's files cannot be shown: {e}"));
+        return (NOT_RUNNABLE, format!("cannot mount the image's files: {e}"));
     }
     let Some((program, arguments)) = command.split_first() else {
         return (NOT_RUNNABLE, "there is no command".into());
@@ -58,8 +58,9 @@ fn mount_overlay(image: &Path, bundle: &Path) -> io::Result<()> {
 fn copy_image(image: &Path, root: &Path) -> io::Result<()> {
     let mut command = Command::new("cp");
     command.args(["--archive", "--reflink=auto"]).arg(image.join(".")).arg(root);
-    match command.status()?.success() {
-        true => Ok(()),
-        false => Err(io::Error::other("they cannot be copied")),
+    if command.status()?.success() {
+        Ok(())
+    } else {
+        Err(io::Error::other("cannot copy the image's files"))
     }
 }

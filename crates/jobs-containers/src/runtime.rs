@@ -110,16 +110,17 @@ impl ContainerRuntime {
                 Err(e) => errors.push(format!("{program} does not work here: {e}")),
             }
         }
-        match errors.is_empty() {
-            true => Err("there is no runc: install it, e.g. apt install runc".into()),
-            false => Err(errors.join("; ")),
+        if errors.is_empty() {
+            Err("runc is missing: apt install runc".into())
+        } else {
+            Err(errors.join("; "))
         }
     }
 
     async fn probe(&self, bundle: &Path, group: &str) -> io::Result<()> {
         let version = self.run(&["--version"]).await?;
         let program =
-            probe_executable().ok_or_else(|| io::Error::other("this processor is not known"))?;
+            probe_executable().ok_or_else(|| io::Error::other("unsupported CPU architecture"))?;
         let _ = fs::remove_dir_all(bundle);
         fs::create_dir_all(bundle.join(ROOT))?;
         let file = bundle.join(ROOT).join(PROBE);
@@ -152,11 +153,12 @@ impl ContainerRuntime {
         let mut command = Command::new(self.program);
         command.args(args).env("PATH", search_path()).stdin(Stdio::null()).kill_on_drop(true);
         let ended = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await;
-        let output = ended.map_err(|_| io::Error::other("it does not end"))??;
+        let output = ended.map_err(|_| io::Error::other("timed out"))??;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        match output.status.success() {
-            true => Ok(text(&output.stdout)),
-            false => Err(io::Error::other(text(&output.stderr))),
+        if output.status.success() {
+            Ok(text(&output.stdout))
+        } else {
+            Err(io::Error::other(text(&output.stderr)))
         }
     }
 
@@ -247,7 +249,7 @@ impl ContainerRuntime {
             .run(&["--root", &self.state_dir.display().to_string(), "delete", "--force", name])
             .await
         {
-            tracing::debug!(task = name, error = %e, "nothing is left of a container");
+            tracing::debug!(task = name, error = %e, "no container was left to delete");
         }
     }
 
@@ -306,7 +308,7 @@ mod tests {
     #[test]
     fn probe_program_exits_successfully() {
         let Some(program) = probe_executable() else { return };
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join(PROBE);
         fs::write(&file, program).expect("a file");
         fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).expect("a mode");

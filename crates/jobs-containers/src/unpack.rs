@@ -120,9 +120,10 @@ pub fn verify_digest(digest: &Digest, content: &[u8]) -> io::Result<()> {
 
 fn compare_digest(expected: &Digest, sum: Context) -> io::Result<()> {
     let found = Digest::from_sha256(sum.finish().as_ref());
-    match found == *expected {
-        true => Ok(()),
-        false => Err(invalid(format!("{expected} has other bytes: their digest is {found}"))),
+    if found == *expected {
+        Ok(())
+    } else {
+        Err(invalid(format!("digest mismatch: expected {expected}, found {found}")))
     }
 }
 
@@ -342,12 +343,12 @@ impl Layer<'_> {
                 self.apply_metadata(&dir, entry)
             }
             EntryType::Symlink => {
-                let to = entry.link_name()?.ok_or_else(|| invalid("the link leads nowhere"))?;
+                let to = entry.link_name()?.ok_or_else(|| invalid("the link has no target"))?;
                 fs::symlinkat(&*to, &location.dir, name)?;
                 set_owner_and_times(&location, entry)
             }
             EntryType::Link => {
-                let to = entry.link_name()?.ok_or_else(|| invalid("the link leads nowhere"))?;
+                let to = entry.link_name()?.ok_or_else(|| invalid("the link has no target"))?;
                 let to = normalize(&to)?;
                 let dir = self.open(to.parent().unwrap_or(Path::new("")))?;
                 let file = to.file_name().unwrap_or(OsStr::new("."));
@@ -414,7 +415,7 @@ impl Layer<'_> {
         // Other `.wh..wh.` names are metadata of the tool that built the layer.
         let gone = OsStr::from_bytes(&name.as_bytes()[WHITEOUT.len()..]);
         match gone.as_bytes() {
-            b"" | b"." | b".." => Err(invalid("it names no file")),
+            b"" | b"." | b".." => Err(invalid("the entry has no file name")),
             other if other.starts_with(WHITEOUT) => Ok(()),
             _ => self.remove_lower(&parent.join(gone), &EntryLocation { dir, name: gone.into() }),
         }

@@ -54,7 +54,7 @@ fn upper_layers_override_lower_layers() {
     if !is_root() {
         return;
     }
-    let root = tempfile::tempdir().expect("a folder");
+    let root = tempfile::tempdir().expect("a directory");
     let path = |name: &str| root.path().join(name);
     let text = |name: &str| std::fs::read_to_string(path(name)).ok();
     let lowest = archive_of(&[
@@ -82,7 +82,7 @@ fn upper_layers_override_lower_layers() {
     ]);
     let mut packed = GzEncoder::new(Vec::new(), flate2::Compression::fast());
     io::Write::write_all(&mut packed, &next).expect("it is packed");
-    unpack(root.path(), &packed.finish().expect("a file")).expect("one in gzip");
+    unpack(root.path(), &packed.finish().expect("a file")).expect("a gzip layer");
     assert_eq!(text("usr/lib/c").as_deref(), Some("c"));
     assert_eq!((text("usr/lib/b"), text("all/x/y"), text("all/z")), (None, None, None));
     assert_eq!(text("all/x/new").as_deref(), Some("new"));
@@ -96,9 +96,9 @@ fn unpacking_never_writes_outside_the_root() {
     if !is_root() {
         return;
     }
-    let all = tempfile::tempdir().expect("a folder");
+    let all = tempfile::tempdir().expect("a directory");
     let (root, outside) = (all.path().join("image"), all.path().join("outside"));
-    std::fs::create_dir_all(&outside).expect("a folder");
+    std::fs::create_dir_all(&outside).expect("a directory");
     std::fs::write(outside.join("file"), "mine").expect("a file");
     let to = outside.display().to_string();
     for (layer, refused) in [
@@ -114,13 +114,13 @@ fn unpacking_never_writes_outside_the_root() {
         (archive_of(&[("d/.wh...", Regular, "")]), false),
         (archive_of(&[("/outside/file", Regular, "x")]), false),
     ] {
-        std::fs::create_dir_all(&root).expect("a folder");
+        std::fs::create_dir_all(&root).expect("a directory");
         let done = unpack(&root, &layer);
         assert_eq!(done.is_err(), refused, "{done:?}");
         let file = std::fs::read_to_string(outside.join("file"));
         assert_eq!(file.ok().as_deref(), Some("mine"));
-        assert_eq!(std::fs::read_dir(&outside).expect("a folder").count(), 1);
-        std::fs::remove_dir_all(&root).expect("it goes");
+        assert_eq!(std::fs::read_dir(&outside).expect("a directory").count(), 1);
+        std::fs::remove_dir_all(&root).expect("the directory is removed");
     }
 }
 
@@ -129,15 +129,12 @@ fn corrupt_oversized_or_truncated_layers_are_rejected() {
     if !is_root() {
         return;
     }
-    let root = tempfile::tempdir().expect("a folder");
+    let root = tempfile::tempdir().expect("a directory");
     let file = archive_of(&[("a", Regular, "12345")]);
     let mut other = descriptor(&file);
     other.digest = Digest::from_sha256(&[0; 32]);
     let why = apply_layer(root.path(), &other, &*file, &mut 100).expect_err("other bytes");
-    assert!(
-        why.to_string().contains("its digest") || why.to_string().contains("their digest"),
-        "{why}"
-    );
+    assert!(why.to_string().contains("digest mismatch"), "{why}");
     let why = apply_layer(root.path(), &descriptor(&file), &*file, &mut 4).expect_err("too large");
     assert!(why.to_string().contains("GiB"), "{why}");
     let cut = &file[..600];
@@ -152,7 +149,7 @@ fn oversized_names_are_refused_with_a_short_error() {
         (EntryType::GNULongName, 2 << 20, "1 MiB"),
         (EntryType::XHeader, 2 << 20, "1 MiB"),
     ] {
-        let root = tempfile::tempdir().expect("a folder");
+        let root = tempfile::tempdir().expect("a directory");
         let name = "x".repeat(length);
         let file = archive_of(&[("././@LongLink", kind, name.as_str()), ("a", Symlink, "b")]);
         let why = unpack(root.path(), &file).expect_err("too long").to_string();
@@ -162,7 +159,7 @@ fn oversized_names_are_refused_with_a_short_error() {
 
 #[test]
 fn file_contents_do_not_count_as_headers() {
-    let root = tempfile::tempdir().expect("a folder");
+    let root = tempfile::tempdir().expect("a directory");
     let content = "x".repeat(2 << 20);
     let file = archive_of(&[("a", Regular, content.as_str()), ("b", Regular, "b")]);
     let done = apply_layer(root.path(), &descriptor(&file), &*file, &mut (4 << 20));
@@ -176,7 +173,7 @@ fn files_links_fifos_and_directories_keep_their_times() {
     if !is_root() {
         return;
     }
-    let root = tempfile::tempdir().expect("a folder");
+    let root = tempfile::tempdir().expect("a directory");
     // The FIFO's device numbers are blank.
     let entries = [
         ("d", Directory, ""),
@@ -196,7 +193,7 @@ fn whiteouts_spare_their_own_layer() {
     if !is_root() {
         return;
     }
-    let root = tempfile::tempdir().expect("a folder");
+    let root = tempfile::tempdir().expect("a directory");
     unpack(root.path(), &archive_of(&[("d/old", Regular, "")])).expect("the lower layer");
     let upper = archive_of(&[
         ("file", Regular, ""),

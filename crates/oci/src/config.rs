@@ -88,9 +88,10 @@ impl ImageConfig {
         let rest = if overrides.is_empty() { own } else { overrides.to_vec() };
         let all: Vec<String> =
             start.entrypoint.unwrap_or_default().into_iter().chain(rest).collect();
-        match all.first().is_some_and(|program| !program.is_empty()) {
-            true => Ok(all),
-            false => Err("it names no program to start: say one with --command".into()),
+        if all.first().is_some_and(|program| !program.is_empty()) {
+            Ok(all)
+        } else {
+            Err("it has no entrypoint or command; use --command".into())
         }
     }
 

@@ -75,7 +75,7 @@ impl Manifest {
     /// Parses a manifest that was sent or stored with the media type `media_type`.
     pub fn parse(media_type: &str, text: &[u8]) -> Result<Manifest, String> {
         if !MEDIA_TYPES.contains(&media_type) {
-            return Err(format!("{media_type:?} is the type of no manifest that is known here"));
+            return Err(format!("unsupported manifest type {media_type:?}"));
         }
         let document: Document = serde_json::from_slice(text)
             .map_err(|e| format!("the manifest cannot be read: {e}"))?;
@@ -84,7 +84,7 @@ impl Manifest {
         }
         if let Some(own) = document.media_type.filter(|own| own != media_type) {
             return Err(format!(
-                "the manifest says that it is {own:?}, and was sent as {media_type:?}"
+                "the manifest's mediaType is {own:?}, but it was sent as {media_type:?}"
             ));
         }
         match (document.config, document.manifests) {
@@ -92,7 +92,7 @@ impl Manifest {
                 Ok(Manifest::Image { config, layers: document.layers })
             }
             (None, Some(all)) if MEDIA_TYPES[2..].contains(&media_type) => Ok(Manifest::Index(all)),
-            _ => Err(format!("the manifest has not what {media_type:?} must have")),
+            _ => Err(format!("the manifest lacks fields that {media_type:?} requires")),
         }
     }
 

@@ -43,9 +43,10 @@ impl FromStr for Digest {
     fn from_str(text: &str) -> Result<Digest, String> {
         let digits = text.strip_prefix(SHA256).unwrap_or_default();
         let is_hex = |c: u8| c.is_ascii_digit() || (b'a'..=b'f').contains(&c);
-        match text.len() == Digest::LENGTH && digits.bytes().all(is_hex) {
-            true => Ok(Digest(text.to_owned())),
-            false => Err(format!("{text:?} is no digest: {SHA256} and 64 digits from 0 to f")),
+        if text.len() == Digest::LENGTH && digits.bytes().all(is_hex) {
+            Ok(Digest(text.to_owned()))
+        } else {
+            Err(format!("invalid digest {text:?}; expected {SHA256} and 64 hexadecimal digits"))
         }
     }
 }
@@ -82,7 +83,7 @@ pub fn validate_name(name: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "{name:?} cannot be an image's name: it has lower-case letters, digits, dots, hyphens and \
+        "invalid image name {name:?}: use lower-case letters, digits, dots, hyphens and \
          underscores, in parts with slashes between them, and at most {NAME_MAX} characters"
     ))
 }
@@ -94,7 +95,7 @@ pub fn validate_tag(tag: &str) -> Result<(), String> {
     match tag.starts_with(inner) && all && tag.len() <= TAG_MAX {
         true => Ok(()),
         false => Err(format!(
-            "{tag:?} cannot be a tag: it has letters, digits, dots, hyphens and underscores, and at most \
+            "invalid tag {tag:?}: use letters, digits, dots, hyphens and underscores, and at most \
              {TAG_MAX} characters"
         )),
     }

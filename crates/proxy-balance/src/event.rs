@@ -59,19 +59,21 @@ impl fmt::Display for BalancerEvent {
         match self {
             BalancerEvent::Ejected { instance, failures, seconds } => write!(
                 f,
-                "{instance} gets no requests for {seconds} s: {failures} failed there in a row"
+                "{instance} is ejected for {seconds} s after {failures} consecutive failures"
             ),
             BalancerEvent::Returned { instance, recovered: true } => {
-                write!(f, "{instance} gets requests again: its checks failed and pass again")
+                write!(f, "{instance} gets requests again: its health checks have recovered")
             }
             BalancerEvent::Returned { instance, recovered: false } => {
-                write!(f, "{instance} gets requests again: its time is over")
+                write!(f, "{instance} gets requests again: its ejection has expired")
             }
             BalancerEvent::Panic { usable, all } => write!(
                 f,
-                "only {usable} of {all} instances are free of suspicion: all get requests"
+                "panic mode: only {usable} of {all} instances are healthy, so all get requests"
             ),
-            BalancerEvent::PanicEnded => f.write_str("suspected instances get no requests again"),
+            BalancerEvent::PanicEnded => {
+                f.write_str("panic mode ended: unhealthy instances are excluded again")
+            }
         }
     }
 }

@@ -48,7 +48,7 @@ impl FromStr for Policy {
     fn from_str(text: &str) -> Result<Policy, String> {
         Policy::ALL.into_iter().find(|p| p.name() == text).ok_or_else(|| {
             let names = Policy::ALL.map(Policy::name).join(", ");
-            format!("{text:?} is no policy; say one of {names}")
+            format!("unknown policy {text:?}; expected one of {names}")
         })
     }
 }

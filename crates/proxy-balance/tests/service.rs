@@ -29,7 +29,7 @@ fn name(b: &Balancer, id: EndpointId) -> String {
 /// Picks endpoints sequentially, releasing each before the next pick.
 fn sequence(b: &mut Balancer, count: usize) -> Vec<String> {
     let mut one = || {
-        let id = b.pick(NOW, PickRequest::default()).expect("somebody");
+        let id = b.pick(NOW, PickRequest::default()).expect("an available endpoint");
         b.release(id);
         name(b, id)
     };

@@ -104,7 +104,7 @@ impl Catalog {
             rules: RwLock::default(),
             has_rules: AtomicBool::new(false),
             changed: watch::Sender::new(first_index()),
-            registry: Mutex::new(RegistryState::Unknown("the cluster was not heard of yet".into())),
+            registry: Mutex::new(RegistryState::Unknown("no response from the cluster yet".into())),
         })
     }
 
@@ -133,7 +133,7 @@ impl Catalog {
                         tracing::warn!(
                             target: "synod::proxy",
                             error = %e,
-                            "routes by host and path are not followed"
+                            "cannot watch routes"
                         );
                     }
                     tokio::time::sleep(ROUTES_RETRY_DELAY).await;
@@ -149,7 +149,7 @@ impl Catalog {
             tracing::warn!(
                 target: "synod::proxy",
                 key = route,
-                "a route cannot be read, and is left out: set it with `synod route`"
+                "ignoring an invalid route; replace it with `synod route set`"
             );
         }
         *self.rules.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(rules);
@@ -188,8 +188,8 @@ impl Catalog {
             let served =
                 before.map(|(i, _)| i).filter(|i| i.record.mode == ServiceMode::ActiveActive);
             let returning: Vec<Instance> = served.filter(gone).collect();
-            let true_table = (!returning.is_empty()).then(|| all.clone());
-            *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = true_table;
+            let actual_table = (!returning.is_empty()).then(|| all.clone());
+            *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = actual_table;
             all.extend(returning);
         }
         self.replace(all);
@@ -234,7 +234,7 @@ impl Catalog {
         *self.services.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(services);
         let was = std::mem::replace(&mut *self.registry(), RegistryState::Synced);
         if !matches!(was, RegistryState::Synced) {
-            tracing::info!(target: "synod::proxy", "the registry is followed");
+            tracing::info!(target: "synod::proxy", "watching the service registry");
         }
         self.changed.send_modify(|version| *version += 1);
     }
@@ -258,7 +258,7 @@ impl Catalog {
             tracing::warn!(
                 target: "synod::proxy",
                 error = why,
-                "the registry does not answer; the last table stays in use"
+                "the service registry is unreachable; using the last known table"
             );
         }
     }
@@ -353,15 +353,15 @@ impl Catalog {
     /// Explains how a request for this host and path is currently routed.
     pub(crate) fn explain_route(&self, host: &str, path: &str) -> String {
         if self.settings.service.is_some() {
-            return "the only one that this proxy serves".into();
+            return "by --service".into();
         }
         if let Some((pattern, _)) = self.rules().find(without_port(host), path) {
             return format!("by the route {pattern}");
         }
         match self.route(&self.services(), Some(host), path) {
             Ok(RouteMatch { prefix: 0, .. }) => "by its host".into(),
-            Ok(_) => "by the beginning of its path".into(),
-            Err(_) => "by what was known then".into(),
+            Ok(_) => "by its path prefix".into(),
+            Err(_) => "by an earlier routing table".into(),
         }
     }
 
@@ -373,7 +373,7 @@ impl Catalog {
     ) -> Result<(Arc<Service>, usize), ProxyError> {
         // Caches store a 404, so it must not mean "not loaded yet".
         if !self.has_rules.load(Ordering::Acquire) {
-            return Err(ProxyError::no_table("the routes have not been read"));
+            return Err(ProxyError::no_table("the routes are not loaded yet"));
         }
         let found = self.rules().find(without_port(host.unwrap_or_default()), path);
         let (pattern, RouteMatch { service, prefix }) = found.ok_or_else(ProxyError::no_route)?;

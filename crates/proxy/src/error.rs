@@ -67,22 +67,23 @@ impl ProxyError {
 
     /// `Max-Forwards` is 0. TRACE is not echoed, because web pages could use that to read cookies.
     pub fn max_forwards_reached(is_trace: bool) -> ProxyError {
-        let message = "Max-Forwards is 0, so no instance is asked".into();
-        match is_trace {
-            true => ProxyError::new(StatusCode::NOT_IMPLEMENTED, "http_request_denied", message),
-            false => ProxyError::new(StatusCode::OK, "", message),
+        let message = "Max-Forwards is 0, so the request is not forwarded".into();
+        if is_trace {
+            ProxyError::new(StatusCode::NOT_IMPLEMENTED, "http_request_denied", message)
+        } else {
+            ProxyError::new(StatusCode::OK, "", message)
         }
     }
 
     /// Redirects the client to `location`.
     pub fn redirect(location: String) -> ProxyError {
-        let message = format!("the service's pages begin at {location}");
+        let message = format!("redirecting to {location}");
         let error = ProxyError::new(StatusCode::TEMPORARY_REDIRECT, "", message);
         ProxyError { location: Some(location), ..error }
     }
 
     pub fn connect_not_allowed() -> ProxyError {
-        let message = "CONNECT is not served: ask for a service with any other method".into();
+        let message = "the CONNECT method is not supported".into();
         let error = ProxyError::new(StatusCode::METHOD_NOT_ALLOWED, "http_request_denied", message);
         ProxyError { close: true, ..error }
     }
@@ -95,14 +96,14 @@ impl ProxyError {
             None => "the request names no service".into(),
         };
         match known {
-            [] => message.push_str("; none is: `synod service register` does it"),
+            [] => message.push_str("; there are no services yet, see `synod service register`"),
             known => {
                 let shown: Vec<_> = known.iter().take(SHOWN).map(String::as_str).collect();
                 let _ = write!(message, "; there are: {}", shown.join(", "));
                 if known.len() > SHOWN {
                     let _ = write!(message, " and {} more", known.len() - SHOWN);
                 }
-                message.push_str(". Name one by the host or by the beginning of the path, /NAME/");
+                message.push_str(". Select one by the Host header or the path prefix /NAME/");
             }
         }
         let status = StatusCode::SERVICE_UNAVAILABLE;
@@ -134,14 +135,14 @@ impl ProxyError {
 
     /// The service table is not loaded yet.
     pub fn no_table(why: &str) -> ProxyError {
-        let message = format!("the services are not known yet: {why}");
+        let message = format!("the service table is not loaded yet: {why}");
         ProxyError::new(StatusCode::SERVICE_UNAVAILABLE, "destination_unavailable", message)
     }
 
     /// An instance forwards requests back to this proxy.
     pub fn looped(service: &str, times: usize) -> ProxyError {
         let message = format!(
-            "the request has come here {times} times: is an instance of service {service:?} registered \
+            "the request has passed this proxy {times} times: is an instance of service {service:?} registered \
              with this proxy's own address?"
         );
         ProxyError::new(StatusCode::LOOP_DETECTED, "proxy_loop_detected", message)

@@ -151,7 +151,7 @@ impl Destination<'_> {
         );
         if request.fields.has(Name::Upgrade) && request.has_body() {
             // The boundary between body and tunnel would be ambiguous.
-            return Err(ProxyError::malformed("it has a body, and asks for an upgrade"));
+            return Err(ProxyError::malformed("an upgrade request cannot have a body"));
         }
         let _in_flight = service.admit().map_err(|refusal| pick_error(service, refusal))?;
         let mut routing = Dispatcher::new(catalog, service, key, &mut trace.attempts);

@@ -55,7 +55,7 @@ pub(crate) fn validate(request: &mut Request) -> Result<(), ProxyError> {
     let is_http2 = request.version == Version::HTTP_2;
     match (&request.authority, fields.get(Name::Host)) {
         (Some(named), Some(host)) if is_http2 && !host.eq_ignore_ascii_case(named.as_bytes()) => {
-            return Err(ProxyError::malformed("its Host is not its :authority"));
+            return Err(ProxyError::malformed("Host and :authority differ"));
         }
         // The host in the request target takes precedence.
         (Some(named), _) => fields.set(Name::Host, named),
@@ -63,9 +63,10 @@ pub(crate) fn validate(request: &mut Request) -> Result<(), ProxyError> {
         (None, None) => fields.add(Name::Host, ""),
         (None, Some(_)) => {}
     }
-    match fields.get(Name::Host).is_some_and(|host| host.contains(&b'@')) {
-        true => Err(ProxyError::malformed("the host has a user's name")),
-        false => Ok(()),
+    if fields.get(Name::Host).is_some_and(|host| host.contains(&b'@')) {
+        Err(ProxyError::malformed("the host contains user information"))
+    } else {
+        Ok(())
     }
 }
 

@@ -59,7 +59,7 @@ pub(crate) async fn bind(address: &str) -> io::Result<(TcpListener, SocketAddr)>
         let port = address.rsplit_once(':').map_or(address, |(_, port)| port);
         let hint = match e.kind() {
             io::ErrorKind::AddrInUse => {
-                format!("; `ss -ltnp 'sport = :{port}'` names who has it")
+                format!("; `ss -ltnp 'sport = :{port}'` shows which process uses it")
             }
             _ => String::new(),
         };
@@ -97,8 +97,7 @@ impl Proxy {
     /// service or instance.
     pub async fn start_public(address: &str, catalog: Arc<Catalog>) -> io::Result<Proxy> {
         if catalog.settings.tcp || catalog.settings.service.is_some() {
-            let why =
-                "a public listener serves routes, which a proxy for one service does not follow";
+            let why = "a public listener serves routes, so it cannot be combined with --service";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         }
         Proxy::listen(address, catalog, Audience::Public).await

@@ -29,7 +29,7 @@ pub(crate) async fn read(stream: &mut TcpStream, direct: SocketAddr) -> io::Resu
         let mut line = first.to_vec();
         while !line.ends_with(b"\r\n") {
             if line.len() == LINE_MAX {
-                return Err(invalid("its line does not end"));
+                return Err(invalid("its line is not terminated"));
             }
             // Read byte by byte so as not to consume the data after the header.
             line.push(stream.read_u8().await?);
@@ -91,7 +91,7 @@ mod tests {
     use tokio::io::AsyncWriteExt;
     use tokio::net::TcpListener;
 
-    async fn told(bytes: &[u8]) -> io::Result<(SocketAddr, Vec<u8>)> {
+    async fn parse_header(bytes: &[u8]) -> io::Result<(SocketAddr, Vec<u8>)> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let mut client = TcpStream::connect(listener.local_addr()?).await?;
         client.write_all(&[bytes, b"rest"].concat()).await?;
@@ -119,7 +119,7 @@ mod tests {
             (v2(0x21, 0x21, &v6), "[::1]:80"),
             (v2(0x20, 0, &[]), "9.9.9.9:9"),
         ] {
-            let (found, rest) = told(&bytes).await.expect("good");
+            let (found, rest) = parse_header(&bytes).await.expect("good");
             assert_eq!((found.to_string().as_str(), &rest[..]), (client, &b"rest"[..]));
         }
         for bad in [
@@ -129,7 +129,7 @@ mod tests {
             v2(0x21, 0x11, &[1, 2]),
             v2(0x31, 0x11, &v4),
         ] {
-            assert!(told(&bad).await.is_err(), "{bad:?}");
+            assert!(parse_header(&bad).await.is_err(), "{bad:?}");
         }
     }
 }

@@ -29,12 +29,14 @@ pub struct RouteTarget {
 pub fn route_key(pattern: &str) -> Result<String, String> {
     let (host, path) = pattern.split_once('/').map_or((pattern, ""), |(host, path)| (host, path));
     if pattern.contains("://") {
-        return Err(format!("{pattern:?} is a URL: say HOST/PATH"));
+        return Err(format!("{pattern:?} is a URL; expected HOST/PATH"));
     }
     let host = without_port(host);
     let plain = |c: char| c.is_ascii_alphanumeric() || ".-_:[]".contains(c);
     if host != ANY_HOST && (host.is_empty() || !host.chars().all(plain)) {
-        return Err(format!("{pattern:?} does not begin with a host, or * for all: say HOST/PATH"));
+        return Err(format!(
+            "{pattern:?} does not begin with a host, or * for all; expected HOST/PATH"
+        ));
     }
     let path = path.trim_end_matches('/');
     if pattern.len() > PATTERN_MAX || path.chars().any(|c| c.is_control() || c == '?' || c == '#') {

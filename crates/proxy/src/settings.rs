@@ -82,7 +82,7 @@ impl FromStr for HashBy {
                 .parse()
                 .map(HashBy::Header)
                 .map_err(|_| format!("{name:?} cannot be the name of a header")),
-            _ => Err(format!("{text:?}: say address, header:NAME or cookie:NAME")),
+            _ => Err(format!("{text:?}: expected address, header:NAME or cookie:NAME")),
         }
     }
 }

@@ -77,8 +77,10 @@ impl Drop for ActiveTrace<'_> {
         }
         let mut trace = self.take();
         match trace.attempts.last_mut().filter(|attempt| attempt.took.is_none()) {
-            Some(attempt) => attempt.finish("the client went before it answered"),
-            None => trace.rejection = "the client went before an instance had it".into(),
+            Some(attempt) => attempt.finish("the client disconnected before the response"),
+            None => {
+                trace.rejection = "the client disconnected before the request was forwarded".into()
+            }
         }
         self.store.insert(trace, StatusCode::from_u16(CLIENT_CLOSED_REQUEST).unwrap_or_default());
     }
@@ -206,10 +208,7 @@ impl TraceStore {
         let took = trace.started.elapsed();
         (trace.status, trace.took) = (status, took);
         let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
-        let queue = match trace.is_problem() {
-            true => &mut queues.problems,
-            false => &mut queues.latest,
-        };
+        let queue = if trace.is_problem() { &mut queues.problems } else { &mut queues.latest };
         let oldest = (queue.len() == TRACES_MAX).then(|| queue.pop_front());
         queue.push_back(trace);
         drop(queues);
@@ -230,7 +229,7 @@ impl TraceStore {
         }
         let trace = problems.iter_mut().rfind(|trace| trace.number == number);
         if let Some(attempt) = trace.and_then(|trace| trace.attempts.last_mut()) {
-            attempt.finish("its answer began, and ended before it was whole");
+            attempt.finish("its response was truncated");
         }
     }
 
@@ -271,8 +270,8 @@ mod tests {
         keep("good", StatusCode::OK);
         (0..TRACES_MAX).for_each(|n| keep(&n.to_string(), StatusCode::OK));
         let directory = Catalog::new(crate::Settings::default());
-        let told = |id: &str| all.lookup(&directory, id).map(|told| told["status"].clone());
-        assert_eq!((told("bad"), told("good")), (Some(json!(502)), None));
-        assert_eq!(told("999"), Some(json!(200)));
+        let reply = |id: &str| all.lookup(&directory, id).map(|reply| reply["status"].clone());
+        assert_eq!((reply("bad"), reply("good")), (Some(json!(502)), None));
+        assert_eq!(reply("999"), Some(json!(200)));
     }
 }

@@ -32,7 +32,7 @@ pub(crate) async fn proxy_tcp(stream: ClientStream, catalog: &Catalog) {
     let client = stream.client.clone();
     if let Err(refused) = try_proxy_tcp(stream, &client, catalog).await {
         let error = refused.message();
-        tracing::debug!(target: "synod::proxy", error, "a connection goes nowhere");
+        tracing::debug!(target: "synod::proxy", error, "cannot forward a connection");
     }
 }
 
@@ -103,11 +103,11 @@ async fn tunnel(
         _ = copied => {}
         () = side.wait_until_idle(idle) => {
             let instance = &open.pick.target().name;
-            tracing::info!(target: "synod::proxy", instance, "a tunnel was idle for too long");
+            tracing::info!(target: "synod::proxy", instance, "closing an idle tunnel");
         }
         () = open.pick.until_deposed(open.changes) => {
             let instance = &open.pick.target().name;
-            tracing::info!(target: "synod::proxy", instance, "a tunnel ends: its instance is not the active one any more");
+            tracing::info!(target: "synod::proxy", instance, "closing a tunnel: its instance is no longer active");
         }
     }
 }

@@ -76,10 +76,10 @@ mod tests {
         let n1 = response(&[alert("a", "pending")]);
         let n2 = response(&[alert("a", "firing"), alert("b", "pending")]);
         let all = merge([("n1", n1), ("n2", n2), ("n3", None)].into_iter());
-        let told =
+        let reply =
             |n: usize| ["state", "nodes"].map(|field| all["data"]["alerts"][n][field].clone());
-        assert_eq!(told(0), [json!("firing"), json!(["n1", "n2"])]);
-        assert_eq!(told(1), [json!("pending"), json!(["n2"])]);
+        assert_eq!(reply(0), [json!("firing"), json!(["n1", "n2"])]);
+        assert_eq!(reply(1), [json!("pending"), json!(["n2"])]);
         assert!(all["warnings"][0].as_str().is_some_and(|why| why.starts_with("n3 does not")));
     }
 }

@@ -116,7 +116,7 @@ impl ConsulRegistrar {
             let text = std::fs::read(&path).map_err(describe)?;
             let read = serde_json::from_slice(&text).map_err(|e| e.to_string());
             if let Err(e) = read.and_then(|registration| registered.start_agent(registration)) {
-                tracing::warn!(file = %path.display(), error = e, "a registration cannot be taken up again");
+                tracing::warn!(file = %path.display(), error = e, "cannot restore a registration");
             }
         }
         Ok((registered, thread.map_err(describe)?))
@@ -143,7 +143,7 @@ impl ConsulRegistrar {
         // Anyone who reaches the admin port may register, and must not be able to run programs
         // here.
         if checks.iter().any(|check| matches!(check, Check::Command(_))) {
-            return Err("a check is HTTP, TCP or TTL here".into());
+            return Err("only HTTP, TCP and TTL checks are supported".into());
         }
         let mut state = self.lock();
         match state.all.get(&registration.id) {
@@ -187,7 +187,7 @@ impl ConsulRegistrar {
         // The previous agent stops first, and the new one waits for it.
         let agents = state.agents.clone().ok_or("the proxy is stopping")?;
         let permit =
-            agents.try_reserve().map_err(|e| format!("nothing more can begin now: {e}"))?;
+            agents.try_reserve().map_err(|e| format!("cannot start the registration: {e}"))?;
         state.all.remove(&registration.id);
         let rejection = RejectionSlot::default();
         permit.send((config, stopped, rejection.clone()));
@@ -249,7 +249,7 @@ impl ConsulRegistrar {
                         target: "synod::proxy",
                         service = registration.service,
                         instance = name,
-                        "an instance is deregistered: it has failed for as long as it said"
+                        "deregistering an instance: critical for longer than DeregisterCriticalServiceAfter"
                     );
                     if let Err(e) = self.deregister(&registration.id) {
                         tracing::warn!(target: "synod::proxy", instance = name, error = e, "it stays");
@@ -271,7 +271,10 @@ impl Registrar for ConsulRegistrar {
         let path = registration_file(&self.dir, &registration.id);
         self.start_agent(registration)?;
         synod_kv_runtime::write_atomically(&path, &text).map_err(|e| {
-            format!("it is registered, but not kept for the next start: {}: {e}", path.display())
+            format!(
+                "it is registered, but cannot be saved for the next start: {}: {e}",
+                path.display()
+            )
         })
     }
 
@@ -301,7 +304,7 @@ impl Registrar for ConsulRegistrar {
     fn report(&self, registration: &Registration, report: HealthReport) -> RegistrarFuture {
         let file = report_file(&self.dir, &registration.id);
         if let Err(e) = std::fs::write(&file, report.encode()) {
-            tracing::warn!(target: "synod::proxy", file = %file.display(), error = %e, "a report is not kept");
+            tracing::warn!(target: "synod::proxy", file = %file.display(), error = %e, "cannot save a check's status");
         }
         let HealthReport { healthy, why } = report;
         let (client, service, instance) =
@@ -329,13 +332,13 @@ impl Registrar for ConsulRegistrar {
 fn run_agents(mut starts: mpsc::Receiver<AgentStart>, endpoints: Vec<String>) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(e) => return tracing::error!(error = %e, "nothing can be registered"),
+        Err(e) => return tracing::error!(error = %e, "cannot start the registration agents"),
     };
     let agents = LocalSet::new();
     agents.block_on(&runtime, async {
         let client = match synod_supervisor::access::connect(&endpoints).await {
             Ok(client) => client,
-            Err(e) => return tracing::error!(error = e, "nothing can be registered"),
+            Err(e) => return tracing::error!(error = e, "cannot start the registration agents"),
         };
         while let Some((config, stopped, rejection)) = starts.recv().await {
             let (client, name) = (client.clone(), format!("{}/{}", config.service, config.instance));

@@ -21,7 +21,7 @@ fn help() -> String {
         String::from("synod etcd: a Synod node, started with etcd's flags or ETCD_* variables\n\n");
     for (name, default, handling) in FLAGS {
         let handling = match handling {
-            Applied(setting) => format!("acted on ({setting})"),
+            Applied(setting) => format!("applied ({setting})"),
             Ignored(why) => format!("no effect: {why}"),
             Rejected(why) => format!("refused: {why}"),
         };
@@ -103,7 +103,7 @@ fn from_flags(args: &[String]) -> Outcome<BTreeMap<&'static str, String>> {
         let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
             return Err(match &**arg {
                 "gateway" | "grpc-proxy" => format!(
-                    "{arg} is not built: give clients the addresses of all nodes, as in \
+                    "{arg} is not supported: give clients the addresses of all nodes, as in \
                      --endpoints A:2379,B:2379,C:2379"
                 ),
                 _ => format!("{arg:?} is not a flag"),
@@ -134,7 +134,7 @@ fn parse_bool(name: &str, value: &str) -> Outcome<bool> {
     match value {
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
         "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(false),
-        _ => Err(format!("--{name} is {value:?}; say true or false")),
+        _ => Err(format!("--{name} is {value:?}; expected true or false")),
     }
 }
 
@@ -201,7 +201,7 @@ fn apply_tls_flag(
                 _ => "peer-trusted-ca-file",
             };
             if value == "true" && !given.contains_key(authority) {
-                return Err(format!("--{name} needs --{authority}: whose certificates are good?"));
+                return Err(format!("--{name} needs --{authority} to verify certificates"));
             }
             if name == "client-cert-auth" {
                 p.client_cert_users = Some(value == "true");
@@ -288,7 +288,7 @@ fn apply_flag(
             let format = match value {
                 "console" => "text",
                 "json" | "" => "etcd",
-                _ => return Err(format!("--{name} is {value:?}; say json or console")),
+                _ => return Err(format!("--{name} is {value:?}; expected json or console")),
             };
             p.log_format = Some(format.parse()?);
         }
@@ -302,7 +302,7 @@ fn apply_flag(
             p.slow_request_ms = Some(parse_duration_ms(name, value)?);
         }
         "auto-compaction-mode" if !matches!(value, "periodic" | "revision") => {
-            return Err(format!("--{name} is {value:?}; say periodic or revision"));
+            return Err(format!("--{name} is {value:?}; expected periodic or revision"));
         }
         "auto-compaction-retention" => {
             if given.get("auto-compaction-mode").is_some_and(|mode| mode == "revision") {
@@ -454,9 +454,9 @@ mod tests {
     #[test]
     fn non_utf8_variables_are_skipped() {
         use std::os::unix::ffi::OsStringExt;
-        let strange = || OsString::from_vec(vec![0xff]);
+        let not_utf8 = || OsString::from_vec(vec![0xff]);
         let vars =
-            [("ETCD_NAME".into(), "n1".into()), ("A".into(), strange()), (strange(), "b".into())];
+            [("ETCD_NAME".into(), "n1".into()), ("A".into(), not_utf8()), (not_utf8(), "b".into())];
         let kept: Vec<_> = utf8_only(vars.into_iter()).collect();
         assert_eq!(kept, [("ETCD_NAME".to_owned(), "n1".to_owned())]);
     }
@@ -507,7 +507,7 @@ mod tests {
         );
         for (name, default, handling) in FLAGS {
             let handling = match handling {
-                Applied(setting) => format!("acted on: `{setting}`"),
+                Applied(setting) => format!("applied: `{setting}`"),
                 Ignored(why) => format!("no effect: {why}"),
                 Rejected(why) => format!("refused: {why}"),
             };

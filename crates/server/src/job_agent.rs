@@ -114,7 +114,7 @@ pub struct AgentConfig {
 /// Starts a job agent.
 pub fn spawn_agent(node: AgentConfig, data_dir: &Path) -> Outcome<AgentHandle> {
     let dir = jobs_dir(data_dir);
-    std::fs::create_dir_all(&dir).map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
+    std::fs::create_dir_all(&dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
     // Paths passed to a task's shim must not depend on its working directory.
     let dir = dir.canonicalize().map_err(|e| format!("{}: {e}", dir.display()))?;
     let AgentConfig { name, endpoints, access, address, overrides, offered } = node;
@@ -138,7 +138,7 @@ pub fn spawn_agent(node: AgentConfig, data_dir: &Path) -> Outcome<AgentHandle> {
     let task = tokio::spawn(async move {
         let stopped = async { stopped.await.unwrap_or(AgentStop::Shutdown) };
         if let Err(e) = run_node(settings, stopped).await {
-            tracing::error!(error = %e, "this node takes no part in jobs");
+            tracing::error!(error = %e, "jobs are disabled on this node");
         }
         reporting.abort();
     });
@@ -153,7 +153,7 @@ fn lock_dir(dir: &Path) -> Outcome<File> {
         Ok(()) => Ok(file),
         Err(TryLockError::Error(e)) => Err(failed(e)),
         Err(TryLockError::WouldBlock) => Err(format!(
-            "another process runs jobs in {}: give each a folder of its own with --data-dir",
+            "another process runs jobs in {}: give each its own --data-dir",
             dir.display()
         )),
     }
@@ -168,9 +168,10 @@ fn dies_with_parent() -> bool {
 /// Decides what `SIGTERM` means for tasks. Supervisors also send it for a restart, but nothing
 /// outlives a container's PID 1.
 pub(crate) fn sigterm_reason() -> AgentStop {
-    match dies_with_parent() || std::process::id() == 1 {
-        true => AgentStop::Shutdown,
-        false => AgentStop::Restart,
+    if dies_with_parent() || std::process::id() == 1 {
+        AgentStop::Shutdown
+    } else {
+        AgentStop::Restart
     }
 }
 
@@ -179,7 +180,7 @@ impl AgentHandle {
     pub async fn stop(self, stop: AgentStop) {
         let _ = self.stop.send(stop);
         if tokio::time::timeout(STOP_TIMEOUT, self.task).await.is_err() {
-            tracing::warn!("the tasks of this node have not ended in time");
+            tracing::warn!("timed out waiting for this node's tasks to stop");
         }
     }
 
@@ -230,16 +231,16 @@ fn read_output(dir: &Path, query: &str) -> Response<Bytes> {
     let stream = match value("stream").as_deref() {
         Some("stdout") | None => OutputStream::Stdout,
         Some("stderr") => OutputStream::Stderr,
-        Some(_) => return not_found("stream is stdout or stderr"),
+        Some(_) => return not_found("stream must be stdout or stderr"),
     };
     let from = value("from").map_or(Some(0), |from| from.parse().ok());
     // Allow only a single file name, to prevent path traversal.
     let plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     let (Some(from), true) = (from, task.chars().all(plain) && !task.starts_with('.')) else {
-        return not_found("task is JOB.NUMBER.TOKEN, and from a number of bytes");
+        return not_found("task must be JOB.NUMBER.TOKEN, and from must be a byte offset");
     };
     if task.is_empty() {
-        return not_found("say which task: JOB.NUMBER.TOKEN");
+        return not_found("the query parameter `task` is missing; expected JOB.NUMBER.TOKEN");
     }
     let (dir, last) = (dir.join(&task), value("last").and_then(|last| last.parse().ok()));
     let end = last.and_then(|last: u64| Some(length(&dir, stream).ok()?.saturating_sub(last)));
@@ -262,8 +263,8 @@ mod tests {
 
     #[test]
     fn output_endpoint_serves_only_task_output() {
-        let dir = tempfile::tempdir().expect("a folder");
-        std::fs::create_dir_all(dir.path().join("jobs/a.0.7")).expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
+        std::fs::create_dir_all(dir.path().join("jobs/a.0.7")).expect("a directory");
         let first = format!("stdout.{:020}", 0);
         std::fs::write(dir.path().join(&first), "secret").expect("a file");
         std::fs::write(dir.path().join("jobs/a.0.7").join(&first), "hello").expect("a file");

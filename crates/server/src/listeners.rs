@@ -34,82 +34,82 @@ pub const LISTENER_KINDS: [ListenerKind; 13] = [
     ListenerKind {
         setting: CLIENT_URLS,
         port: "2379",
-        serves: "clients and the other nodes: gRPC, JSON and the pages below",
-        admits: "users; without users, whoever has a certificate of `trusted-ca-file`; without both, everybody",
+        serves: "gRPC, JSON and the pages below, for clients and other nodes",
+        admits: "authenticated users; without users, clients with a certificate signed by `trusted-ca-file`; with neither, everybody",
     },
     ListenerKind {
         setting: HTTP_URLS,
         port: "7070",
-        serves: "you and your monitoring: the same",
-        admits: "the same",
+        serves: "the same APIs and pages, for browsers and monitoring",
+        admits: "the same clients as `listen-client-urls`",
     },
     ListenerKind {
         setting: METRICS_URLS,
         port: "none",
-        serves: "your monitoring: `/metrics`, `/health`, `/livez` and `/readyz`, and nothing else",
+        serves: "only `/metrics`, `/health`, `/livez` and `/readyz`",
         admits: "everybody",
     },
     ListenerKind {
         setting: PEER_URLS,
         port: "2380",
-        serves: "the other nodes: the members' own protocol",
-        admits: "whoever has a certificate of `peer-trusted-ca-file` or the cluster file; without both, everybody",
+        serves: "the peer protocol",
+        admits: "peers with a certificate signed by `peer-trusted-ca-file` or the cluster file; with neither, everybody",
     },
     ListenerKind {
         setting: S3_URLS,
         port: "none, 9000 is usual",
-        serves: "S3 clients and the other nodes: [objects](../use/objects.md); below `/v2/` clients of \
+        serves: "the [S3 API](../use/objects.md) and, below `/v2/`, the registry for \
                  [container images](../use/containers.md)",
-        admits: "whoever signs with [a key pair](../use/objects.md#who-may-do-what)",
+        admits: "requests signed with [a key pair](../use/objects.md#who-may-do-what)",
     },
     ListenerKind {
         setting: ZOOKEEPER_URLS,
         port: "none, 2181 is usual",
         serves: "[ZooKeeper's clients](../use/zookeeper.md)",
-        admits: "users, by their certificates alone; without users, as the first",
+        admits: "users, identified only by certificate; without users, as for `listen-client-urls`",
     },
     ListenerKind {
         setting: CONSUL_URLS,
         port: "none, 8500 is usual",
         serves: "[Consul's clients](../use/consul.md)",
-        admits: "users; without users, as the first",
+        admits: "authenticated users; without users, as for `listen-client-urls`",
     },
     ListenerKind {
         setting: "`synod cell create --port-offset`",
-        port: "those of the first two, and the offset",
-        serves: "one [cell](../use/cells.md), by etcd's API",
-        admits: "as the first two",
+        port: "the client and HTTP ports plus the offset",
+        serves: "etcd's API for one [cell](../use/cells.md)",
+        admits: "the same clients as `listen-client-urls`",
     },
     ListenerKind {
         setting: "`synod proxy --listen`",
         port: "8080",
-        serves: "clients of [your services](../use/balancing.md)",
+        serves: "[your services](../use/balancing.md)",
         admits: "everybody",
     },
     ListenerKind {
         setting: "`synod proxy --public-listen`",
         port: "none",
-        serves: "clients that you do not trust: [routes](../use/balancing.md#a-listener-for-the-public), \
-                 and nothing else",
+        serves: "only [routes](../use/balancing.md#a-listener-for-the-public), \
+                 for untrusted clients",
         admits: "everybody",
     },
     ListenerKind {
         setting: "`synod proxy --pages`",
         port: "8404",
-        serves: "its page and metrics, and Consul's API to read services; with `--register`, to register them",
+        serves: "the status page, metrics and Consul's service API, which is read-only without `--register`",
         admits: "everybody",
     },
     ListenerKind {
         setting: "`synod proxy --dns`",
         port: "8600",
-        serves: "the names of services",
+        serves: "DNS for service names",
         admits: "everybody",
     },
     ListenerKind {
         setting: "`synod worker --listen`",
         port: "2378",
-        serves: "the nodes: what [jobs](../use/jobs.md) have written",
-        admits: "whoever has a node's ticket for the task; without users, whoever has the key in its tasks' records",
+        serves: "the output of [jobs](../use/jobs.md), for the nodes",
+        admits: "requests with a node's ticket for the task; without users, requests with the key from the task's record",
     },
 ];
 
@@ -161,9 +161,10 @@ pub fn log_listeners(settings: &Settings, listening: &[ListenConfig], auth_enabl
     if !settings.listen_s3_urls.is_empty() {
         let is_certified = settings.requires_client_certs()
             && split_list(&settings.listen_s3_urls).iter().all(|url| url.starts_with("https://"));
-        let whom = match is_certified {
-            true => "who has a certificate and a key pair",
-            false => "who has a key pair",
+        let whom = if is_certified {
+            "who has a certificate and a key pair"
+        } else {
+            "who has a key pair"
         };
         log_listener(S3_URLS, &settings.listen_s3_urls, whom);
     }
@@ -224,10 +225,10 @@ fn load_tls(setting: &str, options: TlsOptions) -> Outcome<Option<Arc<Tls>>> {
 impl Settings {
     /// Returns the client listeners and their TLS configuration.
     pub fn listen(&self) -> Outcome<Vec<ListenConfig>> {
-        let mut on_ports = split_list(&self.listen_client_urls);
-        on_ports.retain(|url| socket_file(url).is_none());
+        let mut tcp_urls = split_list(&self.listen_client_urls);
+        tcp_urls.retain(|url| socket_file(url).is_none());
         self.listen_on(&[
-            (CLIENT_URLS, &on_ports.join(","), ServedPaths::All),
+            (CLIENT_URLS, &tcp_urls.join(","), ServedPaths::All),
             (HTTP_URLS, &self.listen_http_urls, ServedPaths::All),
             (METRICS_URLS, &self.listen_metrics_urls, ServedPaths::Only(PUBLIC_PATHS)),
         ])
@@ -346,12 +347,12 @@ mod tests {
         let path =
             std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/http.md");
         let page = std::fs::read_to_string(&path).expect("the page");
-        let head =
-            "| setting | port | who uses it, and for what | it answers to |\n|---|---|---|---|\n";
+        let head = "| setting | port | what it serves | who is admitted |\n|---|---|---|---|\n";
         let row = |kind: &ListenerKind| {
-            let setting = match kind.setting.starts_with('`') {
-                true => kind.setting.to_owned(),
-                false => format!("`{}`", kind.setting),
+            let setting = if kind.setting.starts_with('`') {
+                kind.setting.to_owned()
+            } else {
+                format!("`{}`", kind.setting)
             };
             format!("| {setting} | {} | {} | {} |\n", kind.port, kind.serves, kind.admits)
         };

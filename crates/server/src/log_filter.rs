@@ -76,7 +76,7 @@ pub(crate) fn parse(text: &str) -> Outcome<EnvFilter> {
     let filter = EnvFilter::try_new(directives.join(",")).ok();
     filter
         .filter(|_| text.split(',').all(is_valid))
-        .ok_or_else(|| format!("log-level is {text:?}; say error, warn, info, debug or trace"))
+        .ok_or_else(|| format!("log-level is {text:?}; expected error, warn, info, debug or trace"))
 }
 
 /// Replaces the longest former target that a directive begins with.

@@ -183,7 +183,7 @@ fn rules(settings: &Settings) -> Outcome<RuleSettings> {
 /// Reloads the monitor's configuration, if any, and logs errors.
 pub fn reload(monitor: Option<&Monitor>) {
     if let Some(Err(why)) = monitor.map(Monitor::reload) {
-        tracing::error!(error = why, "the monitor's configuration stays as it was");
+        tracing::error!(error = why, "keeping the monitor's previous configuration");
     }
 }
 

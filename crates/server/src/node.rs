@@ -56,7 +56,7 @@ pub fn die_with_parent() {
     if let Err(e) =
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))
     {
-        tracing::warn!(error = %e, "this process goes on if the one that started it is killed");
+        tracing::warn!(error = %e, "cannot arrange to exit with the parent process");
     }
 }
 
@@ -83,7 +83,7 @@ fn abort_on_panic() {
         if !panics_are_contained() {
             let thread = std::thread::current();
             let name = thread.name().unwrap_or_default();
-            eprintln!("synod: the node ends, since its thread {name:?} did");
+            eprintln!("synod: aborting the node because its thread {name:?} panicked");
             std::process::abort();
         }
     }));
@@ -172,7 +172,7 @@ async fn serve(settings: &Settings) -> Outcome {
     };
     let why = match &end {
         None => synod_diagnose::GRACEFUL_STOP,
-        Some(Ok(())) => "it stopped by itself",
+        Some(Ok(())) => "it stopped unexpectedly",
         Some(Err(why)) => why,
     };
     recording.record_shutdown(why).await;
@@ -299,9 +299,9 @@ async fn start_apis(
     );
     let limits = connection_limits(settings);
     let consul = (!consul_listeners.is_empty()).then(|| consul::start(settings, etcd, &router));
-    let of_pages = (settings.cors.value().clone(), settings.open_metrics);
+    let page_options = (settings.cors.value().clone(), settings.open_metrics);
     let own = (handle.clone(), etcd.clone(), listening.to_vec());
-    tokio::spawn(cell_listeners::listen(own.0, own.1, own.2, of_pages, limits));
+    tokio::spawn(cell_listeners::listen(own.0, own.1, own.2, page_options, limits));
     let serving = listen(router, settings, listening, limits).await?;
     if let Some(consul) = consul {
         consul.serve(&consul_listeners, limits).await.map_err(|e| e.to_string())?;
@@ -413,7 +413,7 @@ async fn refresh_member_token(keyspace: Keyspace, path: PathBuf) {
             let token = secret.as_deref().map(synod_kv_services::login::member_token);
             written = Some((secret, Instant::now()));
             if let Err(e) = write_secret(&path, &token.unwrap_or_default()) {
-                tracing::warn!(file = %path.display(), error = %e, "this node cannot ask the others");
+                tracing::warn!(file = %path.display(), error = %e, "cannot query the other nodes");
             }
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -454,7 +454,7 @@ mod tests {
     use std::os::unix::process::ExitStatusExt;
     use std::process::Command;
 
-    const ASKED: &str = "TEST_PANIC_OF";
+    const THREAD_VARIABLE: &str = "TEST_PANIC_OF";
     /// The only thread in the test that opts out.
     const CONTAINED: &str = "recorder";
 
@@ -463,12 +463,16 @@ mod tests {
         let test = std::env::current_exe().expect("a test");
         let name = "node::tests::panic_in_the_core_aborts_the_process";
         let mut command = Command::new(test);
-        command.args(["--exact", name, "--nocapture"]).env(ASKED, thread).output().expect("it ran")
+        command
+            .args(["--exact", name, "--nocapture"])
+            .env(THREAD_VARIABLE, thread)
+            .output()
+            .expect("it ran")
     }
 
     #[test]
     fn panic_in_the_core_aborts_the_process() {
-        if let Ok(thread) = std::env::var(ASKED) {
+        if let Ok(thread) = std::env::var(THREAD_VARIABLE) {
             abort_on_panic();
             let opts_out = thread == CONTAINED;
             let panics = std::thread::Builder::new().name(thread).spawn(move || {
@@ -483,8 +487,11 @@ mod tests {
         // A name alone exempts no thread.
         for thread in ["core", "journal", "state-flush", "state-compact", "tokio-impostor"] {
             let out = ends(thread);
-            let said = String::from_utf8_lossy(&out.stderr);
-            assert!(out.status.signal().is_some() && said.contains("the node ends"), "{said}");
+            let printed = String::from_utf8_lossy(&out.stderr);
+            assert!(
+                out.status.signal().is_some() && printed.contains("aborting the node"),
+                "{printed}"
+            );
         }
         assert!(ends(CONTAINED).status.success());
     }

@@ -25,21 +25,21 @@ const PAGE_BYTES: usize = 4 << 20;
 
 /// The object store's metric families.
 pub const METRICS: &[Family] = &[
-    gauge("synod_object_copies", "Files on this node with a copy or a part of an object's data."),
-    gauge("synod_object_bytes", "Bytes that these take up."),
+    gauge("synod_object_copies", "Replica and shard files on this node."),
+    gauge("synod_object_bytes", "Size of the replica and shard files on this node."),
     gauge("synod_object_free_bytes", "Bytes of the disk that objects may still use."),
-    gauge("synod_object_missing_copies", "Copies that this node still has to make."),
+    gauge("synod_object_missing_copies", "Replicas and shards that this node still has to create."),
     gauge("synod_object_quarantined_files", "Files on this node that no object refers to."),
     gauge("synod_object_quarantined_bytes", "Bytes of data in the quarantined files."),
     gauge("synod_object_unreadable", "Objects whose data this node has found to be lost."),
     counter(
         "synod_object_made_copies_total",
-        "Copies that this node has made again: they were late, lost or damaged.",
+        "Late, lost or damaged replicas and shards that this node has repaired.",
     ),
-    counter("synod_object_made_bytes_total", "Bytes of these."),
+    counter("synod_object_made_bytes_total", "Bytes that this node has repaired."),
     counter(
         "synod_object_moved_copies_total",
-        "Copies that this node has had moved to others, so that all have their part.",
+        "Replicas and shards that this node has moved to others for rebalancing.",
     ),
 ];
 
@@ -62,7 +62,7 @@ impl ObjectStoreSlot {
     async fn status_page(&self) -> Response<Body> {
         let text = match self.0.get() {
             None => {
-                Err("this node keeps no objects: it was started without --listen-s3-urls".into())
+                Err("this node has no object store: it was started without --listen-s3-urls".into())
             }
             Some(store) => store
                 .statuses()
@@ -274,7 +274,7 @@ impl Keyspace for MemberKeyspace {
             match self.0.commit_if_permitted(&command, permit).await.map_err(to_fault)? {
                 (Done::Txn(done), _) => Ok(done.succeeded),
                 (other, _) => {
-                    Err(KeyspaceError::Corrupt(format!("a transaction answered {other:?}")))
+                    Err(KeyspaceError::Corrupt(format!("unexpected transaction result: {other:?}")))
                 }
             }
         })

@@ -107,9 +107,10 @@ pub struct ProxyArgs {
 /// Validates and lowercases a DNS label.
 fn parse_dns_label(text: &str) -> Result<String, String> {
     let plain = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    match (1..=63).contains(&text.len()) && text.chars().all(plain) {
-        true => Ok(text.to_ascii_lowercase()),
-        false => Err("say one word of letters and digits".into()),
+    if (1..=63).contains(&text.len()) && text.chars().all(plain) {
+        Ok(text.to_ascii_lowercase())
+    } else {
+        Err("expected a single DNS label: letters, digits and hyphens".into())
     }
 }
 
@@ -136,13 +137,13 @@ fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let all = Rlimit { current: limit.maximum, maximum: limit.maximum };
     if let Err(e) = setrlimit(Resource::Nofile, all) {
-        tracing::warn!(error = %e, "no more files and connections can be open than before");
+        tracing::warn!(error = %e, "cannot raise the open file limit");
     }
 }
 
 async fn serve(args: ProxyArgs) -> Outcome {
     if args.hash_by != HashBy::default() && args.policy != Policy::Hash {
-        return Err("--hash-by counts only with --policy hash: say so, too".into());
+        return Err("--hash-by requires --policy hash".into());
     }
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
@@ -221,7 +222,7 @@ async fn serve(args: ProxyArgs) -> Outcome {
         _ = interrupt.recv() => false,
     };
     if !all_answered {
-        tracing::warn!("requests were open at the end");
+        tracing::warn!("stopped with requests still in flight");
     }
     let until = Instant::now() + AGENT_STOP_TIMEOUT;
     while agents.as_ref().is_some_and(|agents| !agents.is_finished()) && Instant::now() < until {
@@ -245,13 +246,13 @@ async fn start_public(wanted: Option<&str>, catalog: &Arc<Catalog>) -> Outcome<O
 async fn start_dns(wanted: Option<&str>, catalog: &Arc<Catalog>) -> Outcome<Option<DnsServer>> {
     match DnsServer::start(wanted.unwrap_or(DEFAULT_DNS), catalog.clone()).await {
         Ok(names) => {
-            tracing::info!(address = %names.address(), "DNS knows the services");
+            tracing::info!(address = %names.address(), "serving DNS");
             Ok(Some(names))
         }
         Err(e) if wanted.is_some() => Err(e.to_string()),
         // Another proxy on this machine may have the default port.
         Err(e) => {
-            tracing::warn!(error = %e, "DNS does not know the services; --dns HOST:PORT does it elsewhere");
+            tracing::warn!(error = %e, "cannot serve DNS; choose another address with --dns HOST:PORT");
             Ok(None)
         }
     }
@@ -265,13 +266,13 @@ async fn start_admin(
     match AdminServer::start_with(wanted.unwrap_or(DEFAULT_ADMIN), catalog.clone(), registrar).await
     {
         Ok(pages) => {
-            tracing::info!(address = %pages.address(), "metrics and an overview are shown");
+            tracing::info!(address = %pages.address(), "serving metrics and the status page");
             Ok(Some(pages))
         }
         Err(e) if wanted.is_some() => Err(e.to_string()),
         // Another proxy on this machine may have the default port.
         Err(e) => {
-            tracing::warn!(error = %e, "no metrics are shown; --pages HOST:PORT does it elsewhere");
+            tracing::warn!(error = %e, "cannot serve metrics; choose another address with --pages HOST:PORT");
             Ok(None)
         }
     }

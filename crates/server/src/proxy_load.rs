@@ -99,11 +99,11 @@ impl Samples {
         let mut took: Vec<(&u64, &u64)> = all.flat_map(|traffic| &traffic.latencies).collect();
         took.sort_unstable();
         let responses: u64 = took.iter().map(|(_, count)| **count).sum();
-        let mut so_far = 0;
+        let mut cumulative = 0;
         let (us, _) =
             took.into_iter().filter(|_| responses >= RESPONSES_MIN).find(|(_, count)| {
-                so_far += **count;
-                so_far * 100 >= responses * 95
+                cumulative += **count;
+                cumulative * 100 >= responses * 95
             })?;
         let seconds = last().map(|(time, _)| time.as_secs_f64()).sum::<f64>();
         let (p95_ms, per_s) = (*us as f64 / 1e3, responses as f64 / seconds);
@@ -141,7 +141,7 @@ pub(crate) async fn report_load(
                     tracing::warn!(
                         target: "synod::proxy",
                         error = %why,
-                        "the cluster is not told of open requests: services do not grow by them"
+                        "cannot report in-flight requests, so services do not scale by them"
                     );
                 }
                 DENIED_RETRY_DELAY

@@ -47,7 +47,7 @@ fn notify(message: &str) {
     let Some(name) = SOCKET.get() else { return };
     if let Err(e) = send(name, message.as_bytes()) {
         let file = name.to_string_lossy();
-        tracing::warn!(%file, error = %e, "the supervisor could not be told");
+        tracing::warn!(%file, error = %e, "cannot notify the service manager");
     }
 }
 
@@ -70,5 +70,5 @@ fn send_abstract(socket: &UnixDatagram, name: &[u8], message: &[u8]) -> io::Resu
 
 #[cfg(not(target_os = "linux"))]
 fn send_abstract(_: &UnixDatagram, _: &[u8], _: &[u8]) -> io::Result<usize> {
-    Err(io::Error::new(io::ErrorKind::Unsupported, "abstract sockets are Linux's"))
+    Err(io::Error::new(io::ErrorKind::Unsupported, "abstract sockets require Linux"))
 }

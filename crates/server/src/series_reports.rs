@@ -33,7 +33,7 @@ const TASK_METRICS: &[Family] = &[
     gauge("synod_task_memory_limit_bytes", "Memory that a task may use."),
     gauge("synod_task_threads", "Threads of a task's processes."),
     gauge("synod_task_open_files", "File descriptors of a task's processes."),
-    counter(RESTARTS, "Times that an instance ended on this node without being asked to."),
+    counter(RESTARTS, "Unexpected exits of an instance on this node."),
 ];
 
 fn resource_values(used: &TaskResources) -> [f64; 6] {

@@ -106,7 +106,7 @@ impl SettingValue for ClusterState {
         match text {
             "new" => Ok(ClusterState::New),
             "existing" => Ok(ClusterState::Existing),
-            other => Err(format!("initial-cluster-state is {other:?}; say new or existing")),
+            other => Err(format!("initial-cluster-state is {other:?}; expected new or existing")),
         }
     }
 }
@@ -128,7 +128,7 @@ impl SettingValue for LogFormat {
             "text" => Ok(LogFormat::Text),
             "json" => Ok(LogFormat::Json),
             "etcd" => Ok(LogFormat::Etcd),
-            other => Err(format!("log-format is {other:?}; say text, json or etcd")),
+            other => Err(format!("log-format is {other:?}; expected text, json or etcd")),
         }
     }
 }
@@ -156,7 +156,7 @@ impl SettingValue for AuthToken {
         let Some(options) = text.strip_prefix("jwt") else {
             return match text {
                 "simple" => Ok(AuthToken::Simple),
-                other => Err(format!("auth-token is {other:?}; say simple or jwt,...")),
+                other => Err(format!("auth-token is {other:?}; expected simple or jwt,...")),
             };
         };
         let (mut method, mut public, mut private) = (String::new(), None, None);

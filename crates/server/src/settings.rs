@@ -292,8 +292,8 @@ impl ServerArgs {
         }
         if let Some((advertise, listen)) = settings.missing_advertise_setting() {
             return Err(format!(
-                "{listen} has an address that stands for all of this machine's, where others cannot \
-                 reach it: say in {advertise} where they can, such as http://HOST:PORT"
+                "{listen} has a wildcard address, which others cannot connect to: \
+                 set {advertise} to a reachable URL, such as http://HOST:PORT"
             ));
         }
         settings.fill_derived();
@@ -361,7 +361,7 @@ impl Settings {
         if !self.advertise_s3_url.is_empty()
             && !["http://", "https://"].iter().any(|s| self.advertise_s3_url.starts_with(s))
         {
-            return Err("advertise-s3-url begins neither with http:// nor with https://".into());
+            return Err("advertise-s3-url must begin with http:// or https://".into());
         }
         if self.election_ms < 3 * self.heartbeat_ms || self.heartbeat_ms == 0 {
             return Err(format!(
@@ -507,8 +507,8 @@ mod tests {
         let secure = "listen-client-urls = \"https://127.0.0.1:1\"\n";
         assert_eq!(people(secure), "https://127.0.0.1:7070");
         assert_eq!(people(""), "http://127.0.0.1:7070");
-        let said = format!("{secure}listen-http-urls = \"http://127.0.0.1:7070\"");
-        assert_eq!(people(&said), "http://127.0.0.1:7070", "somebody has asked for it");
+        let printed = format!("{secure}listen-http-urls = \"http://127.0.0.1:7070\"");
+        assert_eq!(people(&printed), "http://127.0.0.1:7070", "somebody has asked for it");
     }
 
     #[test]
@@ -524,9 +524,9 @@ mod tests {
             let listen = format!("listen-client-urls = \"{url}\"\n");
             let e = of(&listen).expect_err("nobody is at that address");
             assert!(e.contains("advertise-client-urls") && e.contains("listen-client-urls"), "{e}");
-            let told =
+            let reply =
                 of(&format!("{listen}advertise-client-urls = \"http://h:2379\"")).expect("ok");
-            assert_eq!(told.advertise_client_urls, "http://h:2379");
+            assert_eq!(reply.advertise_client_urls, "http://h:2379");
             let e = of(&listen.replace("client", "peer")).expect_err("nobody is at that address");
             assert!(e.contains("initial-advertise-peer-urls"), "{e}");
         }

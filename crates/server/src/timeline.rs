@@ -50,8 +50,9 @@ pub(crate) fn tracked_objects(handle: &MemberHandle) -> TrackedObjects {
 
 /// Summarizes a deployment without its command, which requires permission to see jobs.
 fn deployment(record: &JobRecord) -> String {
-    match record.stopped {
-        true => "stopped".into(),
-        false => format!("version {}, count {}", record.rollout.version, record.job.count),
+    if record.stopped {
+        "stopped".into()
+    } else {
+        format!("version {}, count {}", record.rollout.version, record.job.count)
     }
 }

@@ -99,10 +99,8 @@ async fn serve(args: WorkerArgs) -> Outcome {
     let key_header = Access::default().header_at(&with_key).unwrap_or_default();
     let verifier = Arc::new(Verifier::new(args.members.endpoints.clone(), access().clone()));
     // A user name in the URL keeps clients from sending their own passwords there.
-    let url = match verifier.uses_tickets().await {
-        true => format!("{scheme}://worker@{host}"),
-        false => with_key,
-    };
+    let url =
+        if verifier.uses_tickets().await { format!("{scheme}://worker@{host}") } else { with_key };
     let mut router = Router::new(OutputGuard { verifier, key_header }, Vec::new(), Arc::default());
     job_agent::route(&mut router, &args.data_dir);
     let connections = reserve_descriptors(node::raise_descriptors());
@@ -128,7 +126,7 @@ async fn serve(args: WorkerArgs) -> Outcome {
         _ = terminate.recv() => job_agent::sigterm_reason(),
         _ = interrupt.recv() => AgentStop::Shutdown,
         _ = renew.recv() => {
-            tracing::info!(file = %program.display(), "going on with the program as it is now");
+            tracing::info!(file = %program.display(), "restarting with the current binary");
             return Err(running.reexec(&program).await);
         }
     };

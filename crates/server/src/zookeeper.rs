@@ -76,7 +76,10 @@ pub fn route(router: &mut Router, keyspace: &Keyspace) {
 async fn page(keyspace: Keyspace, path: String) -> Response<Body> {
     let refuse = |status, why: String| respond(status, "text/plain; charset=utf-8", why + "\n");
     if !path.starts_with('/') || path.contains('\0') {
-        return refuse(StatusCode::BAD_REQUEST, format!("{path:?} is no path: one begins with /"));
+        return refuse(
+            StatusCode::BAD_REQUEST,
+            format!("invalid path {path:?}: it must begin with /"),
+        );
     }
     // Accept `/a/` for `/a`.
     let path = Some(path.trim_end_matches('/')).filter(|path| !path.is_empty()).unwrap_or("/");

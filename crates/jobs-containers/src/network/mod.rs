@@ -5,7 +5,7 @@
 //! namespace redirects to the relay. The relay also brings in the connections to published ports,
 //! and those from other containers' relays.
 //!
-//! The task's keeper runs the [`Network`], so it works while no agent does. The agent tells it
+//! The task's shim runs the [`Network`], so it works while no agent does. The agent tells it
 //! where services are through the files of a [`NameTable`].
 
 mod names;
@@ -119,7 +119,7 @@ impl Network {
         let (ready, is_ready) = oneshot::channel();
         let (mut failed, failure) = oneshot::channel();
         let permits = connections.clone();
-        // A thread can change its namespace, and keeps traffic away from the keeper's deadline.
+        // A thread can change its namespace, and keeps traffic away from the shim's deadline.
         std::thread::Builder::new().name("network".into()).spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let ended = runtime.and_then(|runtime| {
@@ -168,7 +168,7 @@ async fn run(
     Relay::start(namespace, spec, connections)?;
     let _ = ready.send(());
     let error = uplink.exited().await;
-    // The keeper also kills slirp4netns when the container ends, which is no failure.
+    // The shim also kills slirp4netns when the container ends, which is no failure.
     tokio::time::sleep(2 * FLUSH_TIMEOUT).await;
     Err(error)
 }

@@ -211,9 +211,10 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 /// Listens on a port of the machine. The unspecified address includes IPv6 if the machine has it.
 fn listen_on_host(address: SocketAddr) -> io::Result<TcpListener> {
     let port = address.port();
-    let listener = match address.ip().is_unspecified() {
-        true => listen((Ipv6Addr::UNSPECIFIED, port).into()).or_else(|_| listen(address)),
-        false => listen(address),
+    let listener = if address.ip().is_unspecified() {
+        listen((Ipv6Addr::UNSPECIFIED, port).into()).or_else(|_| listen(address))
+    } else {
+        listen(address)
     };
     listener.map_err(|e| io::Error::other(format!("port {port}: {e}")))
 }

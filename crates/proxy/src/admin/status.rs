@@ -21,7 +21,10 @@ pub(crate) fn handle(catalog: &Catalog, request: &Request<Incoming>) -> Response
         _ if path.starts_with(TRACES_PATH) => trace_page(catalog, &path[TRACES_PATH.len()..]),
         "/metrics" => (StatusCode::OK, exposition::render(catalog)),
         "/" => (StatusCode::OK, overview(catalog)),
-        _ => (StatusCode::NOT_FOUND, "there are /, /metrics, /sd and /v1/\n".to_owned()),
+        _ => (
+            StatusCode::NOT_FOUND,
+            "not found; available paths are /, /metrics, /sd and /v1/\n".to_owned(),
+        ),
     };
     let mut response = Response::new(Full::new(Bytes::from(text)));
     *response.status_mut() = status;
@@ -40,7 +43,7 @@ fn trace_page(catalog: &Catalog, id: &str) -> (StatusCode, String) {
     match catalog.traces.lookup(catalog, &id) {
         Some(trace) => (StatusCode::OK, format!("{trace}\n")),
         None => {
-            let why = "no request of late has this id: X-Request-Id of an answer has it\n";
+            let why = "no recent request has this ID; use a response's X-Request-Id header\n";
             (StatusCode::NOT_FOUND, why.to_owned())
         }
     }
@@ -50,11 +53,11 @@ fn trace_page(catalog: &Catalog, id: &str) -> (StatusCode, String) {
 pub(crate) fn describe_availability(status: &InstanceStatus) -> String {
     match status.endpoint.availability {
         Availability::Up => "gets requests".to_owned(),
-        Availability::Warming(ms) => format!("warms up for {} s more", ms.div_ceil(1_000)),
+        Availability::Warming(ms) => format!("warming up, {} s left", ms.div_ceil(1_000)),
         Availability::Out => format!("gets none: {}", status.why),
         Availability::Silent => format!("is silent: {}", status.why),
         Availability::Ejected(ms) => {
-            format!("gets none for {} s: too much failed there", ms.div_ceil(1_000))
+            format!("ejected for {} s after consecutive failures", ms.div_ceil(1_000))
         }
         Availability::Drained => "gets no new requests: its weight is 0".to_owned(),
     }
@@ -62,17 +65,17 @@ pub(crate) fn describe_availability(status: &InstanceStatus) -> String {
 
 fn overview(catalog: &Catalog) -> String {
     let mut text = match catalog.state() {
-        RegistryState::Unknown(why) => format!("The services are not known yet: {why}\n"),
-        RegistryState::Synced => "The table of services is up to date.\n".into(),
+        RegistryState::Unknown(why) => format!("The service table is not loaded yet: {why}\n"),
+        RegistryState::Synced => "The service table is up to date.\n".into(),
         RegistryState::Stale(since, why) => {
-            format!("The table of services is {} s old: {why}\n", since.elapsed().as_secs())
+            format!("The service table is {} s old: {why}\n", since.elapsed().as_secs())
         }
     };
     for service in catalog.services().values() {
         let view = service.snapshot();
         let _ = writeln!(text, "\n{}  {} open requests", service.name, view.open);
         if view.in_panic {
-            text.push_str("  too many instances are suspected: suspicions are ignored\n");
+            text.push_str("  panic mode: too few instances are healthy, so all get requests\n");
         }
         for status in &view.endpoints {
             let description = describe_availability(status);

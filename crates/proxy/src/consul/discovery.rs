@@ -41,11 +41,11 @@ impl QueryParams {
             match &*name {
                 "index" => {
                     params.index =
-                        value.parse().map_err(|_| format!("index {value:?} is no number"))?;
+                        value.parse().map_err(|_| format!("index {value:?} is not a number"))?;
                 }
                 "wait" if !value.is_empty() => {
                     let wait = parse_go_duration(&value).ok_or_else(|| {
-                        format!("wait {value:?} is no duration such as 5m or 30s")
+                        format!("wait {value:?} is not a duration such as 5m or 30s")
                     })?;
                     params.block_until_changed = Some(wait);
                 }
@@ -111,7 +111,7 @@ impl<'a> Route<'a> {
 
 /// Returns 501. Consul clients would take 404 for a missing key, session or service.
 pub(crate) fn not_implemented() -> Response<Full<Bytes>> {
-    text_response(StatusCode::NOT_IMPLEMENTED, "this part of Consul's API is not built")
+    text_response(StatusCode::NOT_IMPLEMENTED, "this part of Consul's API is not supported")
 }
 
 /// Handles a discovery request.
@@ -123,7 +123,7 @@ pub(crate) async fn handle(
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return text_response(
             StatusCode::METHOD_NOT_ALLOWED,
-            "services are read here: PUT /v1/agent/service/register registers one",
+            "this endpoint is read-only; use PUT /v1/agent/service/register",
         );
     }
     let params = match QueryParams::parse(request.uri().query().unwrap_or_default()) {
@@ -133,7 +133,7 @@ pub(crate) async fn handle(
     if params.filter {
         return text_response(
             StatusCode::NOT_IMPLEMENTED,
-            "filter expressions are not built; there is `tag`",
+            "filter expressions are not supported; use `tag`",
         );
     }
     let datacenter = catalog.settings.datacenter();
@@ -158,7 +158,7 @@ pub(crate) async fn handle(
         _ if !catalog.is_loaded() => {
             return text_response(
                 StatusCode::SERVICE_UNAVAILABLE,
-                "the services are not known yet",
+                "the service table is not loaded yet",
             );
         }
         Route::Services if params.node_meta => json!({}),
@@ -253,7 +253,7 @@ fn health_entry(l: &ListedInstance, datacenter: &str, index: u64) -> Value {
         (_, None, Some(false)) => ("critical", record.why.clone()),
         (_, None, None) => ("critical", "it is not checked yet".into()),
         // Clients send traffic to passing instances, so this one must not pass.
-        (_, None, Some(true)) => ("critical", "it is passive, or gets nothing new".into()),
+        (_, None, Some(true)) => ("critical", "it is passive or draining".into()),
     };
     json!({
         "Node": {

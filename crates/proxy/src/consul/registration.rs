@@ -101,13 +101,16 @@ pub(crate) async fn handle(
     request: Request<Incoming>,
 ) -> Response<Full<Bytes>> {
     let Some(registrar) = registrar else {
-        let why = "this proxy registers nothing: start it with --register DIR, or use `synod service register`";
+        let why = "registration is disabled on this proxy: start it with --register DIR, or use `synod service register`";
         return text_response(StatusCode::FORBIDDEN, why);
     };
     let (parts, body) = request.into_parts();
     let path = parts.uri.path().trim_start_matches(AGENT_PREFIX).trim_end_matches('/');
     let Ok(body) = Limited::new(body, BODY_MAX).collect().await.map(|body| body.to_bytes()) else {
-        return text_response(StatusCode::PAYLOAD_TOO_LARGE, "a registration has at most 64 KiB");
+        return text_response(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "the registration is larger than 64 KiB",
+        );
     };
     let named = |prefix: &str| {
         let id = path.strip_prefix(prefix)?;
@@ -116,12 +119,15 @@ pub(crate) async fn handle(
     if path == "services" {
         let mut query = form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes());
         if query.any(|(name, value)| name == "filter" && !value.is_empty()) {
-            return text_response(StatusCode::NOT_IMPLEMENTED, "filter expressions are not built");
+            return text_response(
+                StatusCode::NOT_IMPLEMENTED,
+                "filter expressions are not supported",
+            );
         }
         return list_response(&registrar.all());
     }
     if path == "service/register" {
-        let read = serde_json::from_slice(&body).map_err(|e| format!("this is no JSON: {e}"));
+        let read = serde_json::from_slice(&body).map_err(|e| format!("invalid JSON: {e}"));
         return match read.and_then(|json: Value| parse_registration(&json)) {
             Ok(registration) => register(registrar, registration).await,
             Err(why) => text_response(StatusCode::BAD_REQUEST, &why),
@@ -139,7 +145,7 @@ pub(crate) async fn handle(
     let note = || {
         let query = parts.uri.query().unwrap_or_default();
         let note = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "note");
-        note.map_or_else(|| "it says so itself".to_owned(), |(_, note)| note.into_owned())
+        note.map_or_else(|| "reported by the service".to_owned(), |(_, note)| note.into_owned())
     };
     let reported =
         [("check/pass/", "passing"), ("check/warn/", "warning"), ("check/fail/", "critical")];
@@ -176,7 +182,7 @@ fn report(status: &str, why: String) -> Result<HealthReport, String> {
         "passing" => Ok(HealthReport { healthy: true, why: String::new() }),
         "warning" => Ok(HealthReport { healthy: true, why }),
         "critical" => Ok(HealthReport { healthy: false, why }),
-        _ => Err(format!("the Status {status:?} is none of passing, warning and critical")),
+        _ => Err(format!("invalid Status {status:?}; expected passing, warning or critical")),
     }
 }
 
@@ -185,7 +191,7 @@ async fn register(
     registration: Registration,
 ) -> Response<Full<Bytes>> {
     // Repeating an identical registration keeps the current status.
-    let first = report(&registration.begins, "it has begun so".into()).ok();
+    let first = report(&registration.begins, "initial status".into()).ok();
     let first = first.filter(|first| first.healthy && !registrar.all().contains(&registration));
     if let Err(why) = registrar.register(registration.clone()) {
         return text_response(StatusCode::BAD_REQUEST, &why);
@@ -240,7 +246,7 @@ fn text(object: &Value, name: &str) -> Option<String> {
 fn duration_field(object: &Value, name: &str) -> Result<Option<Duration>, String> {
     let read = |text: String| {
         parse_go_duration(&text)
-            .ok_or_else(|| format!("{name} {text:?} is no duration such as 10s"))
+            .ok_or_else(|| format!("{name} {text:?} is not a duration such as 10s"))
     };
     text(object, name).map(read).transpose()
 }
@@ -250,7 +256,7 @@ fn parse_registration(json: &Value) -> Result<Registration, String> {
     let id = text(json, "id").unwrap_or_else(|| service.clone());
     for mesh in ["kind", "connect", "proxy"] {
         if field(json, mesh).is_some() {
-            return Err(format!("{mesh}: Consul's service mesh is not built"));
+            return Err(format!("{mesh}: Consul's service mesh is not supported"));
         }
     }
     let port =
@@ -316,18 +322,16 @@ fn parse_check(check: &Value) -> Result<String, String> {
     }
     if let Some(url) = text(check, "http") {
         if !url.starts_with("http://") {
-            return Err(format!("a check by HTTP begins with http:// here: {url:?}"));
+            return Err(format!("an HTTP check must use http://: {url:?}"));
         }
         let plain = text(check, "method").is_none_or(|method| method.eq_ignore_ascii_case("GET"));
         return match plain && field(check, "header").is_none() && field(check, "body").is_none() {
             true => Ok(url),
-            false => {
-                Err("a check by HTTP is a GET here, without headers and body of its own".into())
-            }
+            false => Err("an HTTP check must be a GET without custom headers or a body".into()),
         };
     }
     let other = UNSUPPORTED_CHECKS.into_iter().find(|name| field(check, name).is_some());
-    Err(format!("{}: a check is HTTP, TCP or TTL here", other.unwrap_or("check")))
+    Err(format!("{}: only HTTP, TCP and TTL checks are supported", other.unwrap_or("check")))
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ use ParseError::Invalid;
 impl fmt::Display for ParseError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ParseError::Syntax(e) => write!(f, "it is no HTTP: {e}"),
+            ParseError::Syntax(e) => write!(f, "invalid HTTP: {e}"),
             ParseError::TooLong => {
                 write!(
                     f,
@@ -98,9 +98,10 @@ pub(crate) struct MessageReader {
 fn framing(fields: &Fields) -> Result<Option<BodyState>, ParseError> {
     let mut codings = fields.values(Name::TransferEncoding);
     if let Some(coding) = codings.next() {
-        return match coding.eq_ignore_ascii_case(b"chunked") && codings.next().is_none() {
-            true => Ok(Some(BodyState::ChunkSize)),
-            false => Err(Invalid("its Transfer-Encoding is not `chunked` alone")),
+        return if coding.eq_ignore_ascii_case(b"chunked") && codings.next().is_none() {
+            Ok(Some(BodyState::ChunkSize))
+        } else {
+            Err(Invalid("its Transfer-Encoding is not `chunked` alone"))
         };
     }
     let mut lengths = fields.values(Name::ContentLength).map(|length| parse_digits(length, 10));
@@ -153,7 +154,7 @@ fn parse_target(method: &Method, written: &str) -> Result<(String, Option<String
     }
     let whole = |uri: &Uri| uri.scheme().is_some() || method == Method::CONNECT;
     let uri = written.parse::<Uri>().ok().filter(whole);
-    let uri = uri.ok_or(Invalid("it asks for neither a path nor a URL"))?;
+    let uri = uri.ok_or(Invalid("its target is neither a path nor a URL"))?;
     let path = uri.path_and_query().map_or("", |path| path.as_str());
     let slash = if path.starts_with('/') { "" } else { "/" };
     Ok((format!("{slash}{path}"), uri.authority().map(|host| host.as_str().to_owned())))
@@ -274,9 +275,10 @@ impl MessageReader {
             let (fields, version) =
                 (Fields::from_parsed(head.headers, bytes), version(head.version));
             let mut response = Response { status, fields };
-            let left = match response.is_bodyless(to_head) {
-                true => BodyState::Done,
-                false => framing(&response.fields)?.unwrap_or(BodyState::UntilClosed),
+            let left = if response.is_bodyless(to_head) {
+                BodyState::Done
+            } else {
+                framing(&response.fields)?.unwrap_or(BodyState::UntilClosed)
             };
             let keep_alive =
                 left != BodyState::UntilClosed && is_keep_alive(&response.fields, version);
@@ -364,7 +366,7 @@ impl MessageReader {
     pub fn on_eof(&mut self) -> Result<(), ParseError> {
         let is_whole = matches!(self.state, BodyState::UntilClosed | BodyState::Done);
         self.state = if is_whole { BodyState::Done } else { BodyState::Broken };
-        is_whole.then_some(()).ok_or(Invalid("the connection ended before the body was whole"))
+        is_whole.then_some(()).ok_or(Invalid("the connection closed before the body was complete"))
     }
 
     /// Polls for the next body frame, reading as needed.

@@ -36,7 +36,7 @@ impl Source<'_> {
         let mut out = MessageWriter::default();
         while !self.head(is_response, &mut out)? {
             if !self.fill() {
-                return Err(ParseError::Invalid("no more comes"));
+                return Err(ParseError::Invalid("the request body was aborted"));
             }
         }
         let (mut body, mut trailers) = (Vec::new(), None);
@@ -83,10 +83,13 @@ mod tests {
     #[test]
     fn message_framing_is_normalized() {
         let head = "POST /a HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n";
-        let came = format!(
+        let received = format!(
             "\r\n{head}002 ;a=\"b\"\r\nhi\r\nA\r\n0123456789\r\n0\r\nHost: y\r\nA: 1\r\n\r\n"
         );
-        assert_eq!(again(&came, false), format!("{head}c\r\nhi0123456789\r\n0\r\na: 1\r\n\r\n"));
+        assert_eq!(
+            again(&received, false),
+            format!("{head}c\r\nhi0123456789\r\n0\r\na: 1\r\n\r\n")
+        );
         let twice = "PUT http://x?a HTTP/1.0\nContent-Length: 02\nContent-Length:2\n\nokGET /#a HTTP/1.1\n\n";
         let once = "PUT /?a HTTP/1.1\r\ncontent-length: 2\r\n\r\nokGET / HTTP/1.1\r\n\r\n";
         assert_eq!(again(twice, false), once);
@@ -110,8 +113,8 @@ mod tests {
             "10000000000000000\r\n\r\n",
             "0\r\nGET / HTTP/1.1\r\n\r\n",
         ] {
-            let came = format!("POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{chunks}");
-            assert_eq!(again(&came, false), "", "{chunks:?}");
+            let received = format!("POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{chunks}");
+            assert_eq!(again(&received, false), "", "{chunks:?}");
         }
     }
 }

@@ -110,9 +110,10 @@ impl MessageWriter {
             put_number(self.tail_buffer(), data.len() as u64, 16);
             self.tail_buffer().extend_from_slice(b"\r\n");
         }
-        match data.len() > COPY_BYTES_MAX && self.large.is_empty() && self.after.is_empty() {
-            true => self.large = data,
-            false => self.tail_buffer().extend_from_slice(&data),
+        if data.len() > COPY_BYTES_MAX && self.large.is_empty() && self.after.is_empty() {
+            self.large = data
+        } else {
+            self.tail_buffer().extend_from_slice(&data)
         }
         if self.chunked {
             self.tail_buffer().extend_from_slice(b"\r\n");

@@ -220,12 +220,12 @@ impl Http1Connection {
             _ => None,
         };
         loop {
-            let unreadable = |why| Error::other(format!("its answer cannot be read: {why}"));
+            let unreadable = |why| Error::other(format!("invalid response: {why}"));
             match self.reader.response(self.current.is_head).map_err(unreadable)? {
                 Some((mut response, _)) if response.is_interim() => {
                     self.current.interim += 1;
                     if self.current.interim > INTERIM_MAX {
-                        return Poll::Ready(Err(Error::other("its interim answers do not end")));
+                        return Poll::Ready(Err(Error::other("too many interim responses")));
                     }
                     headers::rewrite_response(&mut response);
                     interim_to.inspect(|client| client.send_interim(&response));
@@ -240,7 +240,7 @@ impl Http1Connection {
             let filled = ready!(self.reader.poll_fill(&mut self.stream, cx));
             if filled.map_err(|e| self.record_reset(e))? == 0 {
                 let closed =
-                    || Error::other("it closed the connection before its answer was whole");
+                    || Error::other("it closed the connection before the response was complete");
                 return Poll::Ready(Err(unsent.unwrap_or_else(closed)));
             }
         }
@@ -377,7 +377,7 @@ mod tests {
     /// Sends a second request on a connection that the server closes after the first response,
     /// either before or after reading part of the second request. The close is optionally a TCP
     /// reset.
-    async fn asked_again(reads: bool, resets: bool) -> (Result<()>, Option<usize>) {
+    async fn reuse_connection(reads: bool, resets: bool) -> (Result<()>, Option<usize>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("its address");
         let server = tokio::spawn(async move {
@@ -425,10 +425,10 @@ mod tests {
     #[tokio::test]
     async fn provably_unread_request_is_returned_for_retry() {
         for _ in 0..20 {
-            let (done, left) = asked_again(false, false).await;
+            let (done, left) = reuse_connection(false, false).await;
             assert_eq!((done.is_err(), left), (true, Some(5)), "its end was on the way");
             for resets in [false, true] {
-                let (done, left) = asked_again(true, resets).await;
+                let (done, left) = reuse_connection(true, resets).await;
                 assert_eq!((done.is_err(), left), (true, None), "it may have worked on it");
             }
         }

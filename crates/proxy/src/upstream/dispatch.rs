@@ -116,7 +116,10 @@ impl<'a> Dispatcher<'a> {
                     if response.status == StatusCode::SWITCHING_PROTOCOLS
                         && !request.fields.has(Name::Upgrade) =>
                 {
-                    let why = format!("{} changed the protocol unasked", pick.target().name);
+                    let why = format!(
+                        "{} switched protocols without an upgrade request",
+                        pick.target().name
+                    );
                     (None, AttemptFailure { kind: FailureKind::Broken, why })
                 }
                 AttemptResult::Answered(response, content) => {
@@ -129,7 +132,7 @@ impl<'a> Dispatcher<'a> {
                     return Ok((response, content, pick));
                 }
                 AttemptResult::ClientFault(why) => {
-                    self.finish_attempt("the client's request was not whole");
+                    self.finish_attempt("the client's request was incomplete");
                     return Err(ProxyError::malformed(&why));
                 }
                 AttemptResult::NotDelivered(unsent, failure) => (Some(unsent), failure),

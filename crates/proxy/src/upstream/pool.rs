@@ -43,7 +43,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// A call's handle to an HTTP/2 connection. The `Arc` counts open calls.
 pub(crate) struct GrpcCall(
     http2::SendRequest<RequestBody>,
-    #[expect(dead_code, reason = "it is counted")] Arc<()>,
+    #[expect(dead_code, reason = "a tracked connection")] Arc<()>,
 );
 
 /// An HTTP/2 connection shared by calls.
@@ -192,7 +192,7 @@ impl InstancePool {
     /// Reserves a slot for a gRPC call on a shared connection.
     pub async fn start_call(&self, timeout: Duration) -> Result<GrpcCall, AttemptFailure> {
         let Ok(mut calls) = tokio::time::timeout(timeout, self.calls.lock()).await else {
-            return Err(self.unreachable("others try, too, and have not managed it yet"));
+            return Err(self.unreachable("earlier connection attempts are still pending"));
         };
         calls.retain(|shared| !shared.sender.is_closed());
         let room =

@@ -245,7 +245,7 @@ impl Service {
     pub fn unavailable_reasons(&self) -> Vec<String> {
         let state = self.lock();
         let why = |i: &Instance| match exclusion_reason(i) {
-            why if why.is_empty() => "too much failed there".into(),
+            why if why.is_empty() => "it was ejected after consecutive failures".into(),
             why => why,
         };
         state.instances.iter().map(|i| format!("{}: {}", i.instance, why(i))).collect()

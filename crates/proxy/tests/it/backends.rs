@@ -115,11 +115,11 @@ async fn serve(
     while let Some(request) = message(&mut stream, &mut buffer).await {
         seen.lock().expect("requests").push(request.clone());
         let (bytes, goes_on) = match reply(&request) {
-            Reply::Words(words) => {
-                let (n, close) = (name.len() + words.len(), request.contains("/last "));
+            Reply::Words(body_text) => {
+                let (n, close) = (name.len() + body_text.len(), request.contains("/last "));
                 let close = if close { "connection: close\r\n" } else { "" };
                 let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {n}\r\n{close}\r\n");
-                (format!("{head}{name}{words}"), true)
+                (format!("{head}{name}{body_text}"), true)
             }
             Reply::Raw(bytes) => (bytes, true),
             Reply::RawThenClose(bytes) => (bytes, false),

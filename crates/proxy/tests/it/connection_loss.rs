@@ -113,7 +113,7 @@ async fn haproxy(instance: &Instance) -> Option<(Peer, SocketAddr)> {
 
 /// Asserts that no request fails. The callback returns an error message, or an empty string on
 /// success.
-async fn none_is_lost(
+async fn assert_none_lost(
     instance: Instance,
     one: impl AsyncFn(SocketAddr, usize) -> String + Copy + 'static,
 ) {
@@ -153,7 +153,7 @@ async fn no_post_is_lost_on_a_closing_connection() {
             }
         }
     };
-    none_is_lost(instance(serve).await, async |at, n| {
+    assert_none_lost(instance(serve).await, async |at, n| {
         tokio::time::sleep(Duration::from_millis((n % 23) as u64)).await;
         let mut stream = TcpStream::connect(at).await.expect("it listens");
         let post =
@@ -173,7 +173,7 @@ async fn response_to_a_rejected_upload_reaches_the_client() {
         let answer = b"HTTP/1.1 413 Payload Too Large\r\ncontent-length: 5\r\nconnection: close\r\n\r\nlarge";
         let _ = stream.write_all(answer).await;
     };
-    none_is_lost(instance(serve).await, async |at, n| {
+    assert_none_lost(instance(serve).await, async |at, n| {
         let mut stream = TcpStream::connect(at).await.expect("it listens");
         let (pieces, piece) = (64, vec![b'x'; 64 << 10]);
         let form = match n % 2 {
@@ -196,9 +196,10 @@ async fn response_to_a_rejected_upload_reaches_the_client() {
         };
         let sent = sent.await;
         let answer = head(&mut stream).await.unwrap_or_default();
-        match answer.starts_with("HTTP/1.1 413") && sent.is_ok() {
-            true => String::new(),
-            false => format!("{sent:?} {answer:?}"),
+        if answer.starts_with("HTTP/1.1 413") && sent.is_ok() {
+            String::new()
+        } else {
+            format!("{sent:?} {answer:?}")
         }
     })
     .await;

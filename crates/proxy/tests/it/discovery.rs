@@ -20,24 +20,24 @@ async fn dns_is_served_over_udp_and_tcp() {
     directory.set(vec![a.instance("web")]);
     let names = DnsServer::start("127.0.0.1:0", directory).await.expect("a port");
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
-    let ends_with_the_address = |told: &[u8]| {
-        assert_eq!(&told[..8], b"\x12\x34\x85\x00\x00\x01\x00\x01", "{told:?}");
-        assert!(told.ends_with(&[0, 0, 0, 1, 0, 4, 127, 0, 0, 1]), "{told:?}");
+    let ends_with_the_address = |reply: &[u8]| {
+        assert_eq!(&reply[..8], b"\x12\x34\x85\x00\x00\x01\x00\x01", "{reply:?}");
+        assert!(reply.ends_with(&[0, 0, 0, 1, 0, 4, 127, 0, 0, 1]), "{reply:?}");
     };
     // An invalid query is ignored.
     for asked in [&b"x"[..], QUESTION] {
         socket.send_to(asked, names.address()).await.expect("sent");
     }
-    let mut told = [0; 512];
-    let heard = tokio::time::timeout(scaled(LONG), socket.recv(&mut told)).await;
-    ends_with_the_address(&told[..heard.expect("in time").expect("an answer")]);
+    let mut reply = [0; 512];
+    let heard = tokio::time::timeout(scaled(LONG), socket.recv(&mut reply)).await;
+    ends_with_the_address(&reply[..heard.expect("in time").expect("an answer")]);
     let mut stream = TcpStream::connect(names.address()).await.expect("a connection");
     for _ in 0..2 {
         stream.write_u16(QUESTION.len() as u16).await.expect("sent");
         stream.write_all(QUESTION).await.expect("sent");
-        let mut told = vec![0; stream.read_u16().await.expect("a length").into()];
-        stream.read_exact(&mut told).await.expect("an answer");
-        ends_with_the_address(&told);
+        let mut reply = vec![0; stream.read_u16().await.expect("a length").into()];
+        stream.read_exact(&mut reply).await.expect("an answer");
+        ends_with_the_address(&reply);
     }
 }
 
@@ -74,8 +74,8 @@ async fn consul_and_prometheus_discovery_list_and_watch_instances() {
 
     // A blocking query waits for a change.
     let request = "GET /v1/catalog/services HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
-    let told = crate::backends::wire(at, request).await;
-    let index = told.lines().find_map(|l| l.strip_prefix("x-consul-index: ")).expect("an index");
+    let reply = crate::backends::wire(at, request).await;
+    let index = reply.lines().find_map(|l| l.strip_prefix("x-consul-index: ")).expect("an index");
     let path = format!("/v1/catalog/services?index={index}&wait=20s");
     let waiting = tokio::spawn(async move { get(at, "x", &path).await });
     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -105,7 +105,7 @@ async fn unimplemented_consul_endpoints_return_501() {
         ] {
             let request = format!("{call} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
             let (status, why) = split(&crate::backends::wire(pages.address(), &request).await);
-            assert!(status == 501 && why.contains("not built"), "{call}: {status} {why}");
+            assert!(status == 501 && why.contains("not supported"), "{call}: {status} {why}");
         }
         directory.set(Vec::new());
     }
@@ -114,7 +114,7 @@ async fn unimplemented_consul_endpoints_return_501() {
 #[tokio::test]
 async fn clients_with_tls_are_served() {
     let dir = std::env::temp_dir().join(format!("synod-proxy-tls-{}", std::process::id()));
-    std::fs::create_dir_all(&dir).expect("a folder");
+    std::fs::create_dir_all(&dir).expect("a directory");
     let pair = self_signed(vec!["127.0.0.1".into()], Duration::from_secs(600)).expect("a pair");
     let (cert, key) = (dir.join("cert.pem"), dir.join("key.pem"));
     std::fs::write(&cert, &pair.cert)
@@ -133,9 +133,9 @@ async fn clients_with_tls_are_served() {
     let mut stream = dial("http/1.1").await;
     let request = "GET /x HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n";
     stream.write_all(request.as_bytes()).await.expect("sent");
-    let mut told = String::new();
-    stream.read_to_string(&mut told).await.expect("an answer");
-    assert_eq!(split(&told), (200, "a".into()));
+    let mut reply = String::new();
+    stream.read_to_string(&mut reply).await.expect("an answer");
+    assert_eq!(split(&reply), (200, "a".into()));
     assert!(a.seen()[0].contains("x-forwarded-proto: https\r\n"), "{:?}", a.seen());
     assert_eq!(dial("h2").await.protocol(), Some(&b"h2"[..]));
     // A plaintext request is not served.

@@ -56,8 +56,8 @@ async fn delivered_post_is_not_retried() {
     let (a, b) = (Web::start("a", |_| Reply::Close).await, Web::plain("b").await);
     let (proxy, _directory) = proxy(quick(), vec![a.instance("web"), b.instance("web")]).await;
     let post = "POST / HTTP/1.1\r\nHost: web\r\nConnection: close\r\nContent-Length: 2\r\n\r\nhi";
-    let (status, words) = split(&wire(proxy.address(), post).await);
-    assert!(status == 502 && words.contains("a (127.0.0.1:"), "{status} {words}");
+    let (status, body_text) = split(&wire(proxy.address(), post).await);
+    assert!(status == 502 && body_text.contains("a (127.0.0.1:"), "{status} {body_text}");
     assert!(a.seen().len() == 1 && b.seen().is_empty());
     // A GET is idempotent, so it is retried.
     for _ in 0..4 {
@@ -131,12 +131,15 @@ async fn error_responses_explain_the_cause() {
             "no instance of service \"sick\" gets requests, and none did within 50ms: a: its checks fail: no disk",
         ),
     ] {
-        let (status, words) = ask(host, path).await;
-        assert!(status == 503 && words.contains(wanted), "{status} {words}");
+        let (status, body_text) = ask(host, path).await;
+        assert!(status == 503 && body_text.contains(wanted), "{status} {body_text}");
     }
     a.kill().await;
-    let (status, words) = ask("web", "/").await;
-    assert!(status == 502 && words.contains("cannot connect to a (127.0.0.1:"), "{status} {words}");
+    let (status, body_text) = ask("web", "/").await;
+    assert!(
+        status == 502 && body_text.contains("cannot connect to a (127.0.0.1:"),
+        "{status} {body_text}"
+    );
     directory.set(Vec::new());
     assert!(ask("web", "/").await.1.contains("`synod service register`"));
 }
@@ -163,7 +166,11 @@ async fn hanging_instance_is_ejected_when_clients_time_out() {
     // The proxy notices the disconnects a moment later.
     let pages = AdminServer::start("127.0.0.1:0", directory).await.expect("a port");
     let gone = async {
-        while !get(pages.address(), "x", "/").await.1.contains("too much failed there") {
+        while !get(pages.address(), "x", "/")
+            .await
+            .1
+            .contains("it was ejected after consecutive failures")
+        {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
@@ -171,8 +178,11 @@ async fn hanging_instance_is_ejected_when_clients_time_out() {
     for id in 100..110 {
         assert!(ask(id).await, "the other one answers");
     }
-    let (_, told) = get(pages.address(), "x", &format!("/requests/r{lost}")).await;
-    assert!(told.contains("499") && told.contains("the client went before it answered"), "{told}");
+    let (_, reply) = get(pages.address(), "x", &format!("/requests/r{lost}")).await;
+    assert!(
+        reply.contains("499") && reply.contains("the client disconnected before the response"),
+        "{reply}"
+    );
 }
 
 #[tokio::test]
@@ -181,8 +191,11 @@ async fn forwarding_loop_is_detected() {
     let mut own = Web::plain("a").await.instance("web");
     own.record.address = proxy.address().to_string();
     directory.set(vec![own]);
-    let (status, words) = get(proxy.address(), "web", "/").await;
-    assert!(status == 508 && words.contains("this proxy's own address"), "{status} {words}");
+    let (status, body_text) = get(proxy.address(), "web", "/").await;
+    assert!(
+        status == 508 && body_text.contains("this proxy's own address"),
+        "{status} {body_text}"
+    );
 }
 
 #[tokio::test]
@@ -206,9 +219,9 @@ async fn idempotent_request_is_retried_when_its_instance_turns_unhealthy() {
     while a.seen().is_empty() {
         tokio::task::yield_now().await;
     }
-    let mut sick = a.instance("web");
-    (sick.record.active, sick.record.healthy) = (false, Some(false));
-    directory.set(vec![sick, b.instance("web")]);
+    let mut unhealthy = a.instance("web");
+    (unhealthy.record.active, unhealthy.record.healthy) = (false, Some(false));
+    directory.set(vec![unhealthy, b.instance("web")]);
     let answer =
         tokio::time::timeout(scaled(LONG), waiting).await.expect("not only after a minute");
     assert_eq!(answer.expect("an answer"), (200, "b".into()));
@@ -241,6 +254,6 @@ async fn truncated_response_appears_in_the_request_trace() {
     let request = "GET / HTTP/1.1\r\nHost: web\r\nX-Request-Id: r\r\nConnection: close\r\n\r\n";
     assert!(wire(proxy.address(), request).await.ends_with("half"));
     let pages = AdminServer::start("127.0.0.1:0", directory).await.expect("a port");
-    let (_, told) = get(pages.address(), "x", "/requests/r").await;
-    assert!(told.contains("ended before it was whole"), "{told}");
+    let (_, reply) = get(pages.address(), "x", "/requests/r").await;
+    assert!(reply.contains("its response was truncated"), "{reply}");
 }

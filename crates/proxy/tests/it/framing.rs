@@ -131,7 +131,7 @@ async fn at_the_head(says: &'static str) -> (Web, Arc<AtomicUsize>) {
     (web, got)
 }
 
-const ASKS_FIRST: &str =
+const EXPECT_CONTINUE: &str =
     "POST / HTTP/1.1\r\nHost: web\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n";
 
 #[tokio::test]
@@ -140,10 +140,10 @@ async fn expect_continue_gets_one_100_even_from_silent_instances() {
         let (a, got) = at_the_head(says).await;
         let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
         let mut stream = TcpStream::connect(proxy.address()).await.expect("a connection");
-        stream.write_all(ASKS_FIRST.as_bytes()).await.expect("sent");
+        stream.write_all(EXPECT_CONTINUE.as_bytes()).await.expect("sent");
         let mut buffer = String::new();
-        let go_on = message(&mut stream, &mut buffer).await.expect("an answer");
-        assert_eq!(go_on, "HTTP/1.1 100 Continue\r\n\r\n");
+        let interim = message(&mut stream, &mut buffer).await.expect("an answer");
+        assert_eq!(interim, "HTTP/1.1 100 Continue\r\n\r\n");
         stream.write_all(b"hi").await.expect("sent");
         assert_eq!(split(&message(&mut stream, &mut buffer).await.expect("an answer")).0, 204);
         assert_eq!(got.load(SeqCst), 2);
@@ -154,7 +154,7 @@ async fn expect_continue_gets_one_100_even_from_silent_instances() {
 async fn instance_that_rejects_the_headers_gets_no_body() {
     let (a, got) = at_the_head("HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
-    let answer = wire(proxy.address(), ASKS_FIRST).await;
+    let answer = wire(proxy.address(), EXPECT_CONTINUE).await;
     assert!(
         answer.starts_with("HTTP/1.1 413 ") && answer.contains("connection: close"),
         "{answer}"
@@ -206,8 +206,8 @@ async fn malformed_client_chunks_return_400_without_ejecting_instances() {
     for _ in 0..12 {
         let request =
             "POST / HTTP/1.1\r\nHost: web\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\nx\r\n";
-        let (status, words) = split(&wire(proxy.address(), request).await);
-        assert!(status == 400 && words.contains("a chunk has no size"), "{status} {words}");
+        let (status, body_text) = split(&wire(proxy.address(), request).await);
+        assert!(status == 400 && body_text.contains("a chunk has no size"), "{status} {body_text}");
     }
     for _ in 0..2 {
         assert_eq!(crate::backends::get(proxy.address(), "web", "/").await.0, 200);
@@ -240,7 +240,7 @@ async fn truncated_response_does_not_appear_complete() {
 /// A slow reader causes backpressure instead of buffering in the proxy.
 #[tokio::test]
 async fn bodies_are_streamed_without_buffering() {
-    const ENOUGH: usize = 64 << 20;
+    const BODY_BYTES: usize = 64 << 20;
     let sent = Arc::new(AtomicUsize::new(0));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let mut a = Web::plain("a").await;
@@ -250,10 +250,10 @@ async fn bodies_are_streamed_without_buffering() {
         let (mut stream, _) = listener.accept().await.expect("a connection");
         let mut head = [0; 4096];
         stream.read(&mut head).await.map(drop).expect("a request");
-        let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {ENOUGH}\r\n\r\n");
+        let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {BODY_BYTES}\r\n\r\n");
         stream.write_all(head.as_bytes()).await.expect("sent");
         let piece = vec![b'x'; 64 << 10];
-        while count.load(SeqCst) < ENOUGH {
+        while count.load(SeqCst) < BODY_BYTES {
             stream.write_all(&piece).await.expect("sent");
             count.fetch_add(piece.len(), SeqCst);
         }
@@ -269,9 +269,9 @@ async fn bodies_are_streamed_without_buffering() {
         before = sent.load(SeqCst);
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
-    assert!(before < ENOUGH / 2, "{before} bytes were taken and nobody reads");
+    assert!(before < BODY_BYTES / 2, "{before} bytes were taken and nobody reads");
     let rest = async {
-        while got < ENOUGH {
+        while got < BODY_BYTES {
             got += stream.read(&mut buffer).await.expect("more");
         }
     };

@@ -55,10 +55,10 @@ async fn answer(
         "/echo.Echo/Both" => body.boxed(),
         "/echo.Echo/Wait" => std::future::pending().await,
         path => {
-            let words = Full::new(Bytes::from(path.to_owned())).map_err(|never| match never {});
+            let body_text = Full::new(Bytes::from(path.to_owned())).map_err(|never| match never {});
             let mut trailers = HeaderMap::new();
             trailers.insert("grpc-status", HeaderValue::from_static("0"));
-            words.with_trailers(async { Some(Ok(trailers)) }).boxed()
+            body_text.with_trailers(async { Some(Ok(trailers)) }).boxed()
         }
     };
     Ok(Response::new(body))
@@ -118,17 +118,17 @@ async fn bidirectional_streaming_is_forwarded() {
     let (web, _) = calls().await;
     let (proxy, _directory) = proxy(Settings::default(), vec![web.instance("echo")]).await;
     let mut client = connect(proxy.address()).await;
-    let (words, body) = mpsc::channel(1);
-    words.send(Bytes::from_static(b"0")).await.expect("sent");
+    let (body_text, body) = mpsc::channel(1);
+    body_text.send(Bytes::from_static(b"0")).await.expect("sent");
     let answer = client.send_request(call("/echo.Echo/Both", Sent(body))).await.expect("a head");
     let mut answer = answer.into_body();
     for n in 0..5 {
         let frame = tokio::time::timeout(scaled(LONG), answer.frame()).await.expect("soon");
         let data = frame.expect("more").expect("a frame").into_data().expect("data");
         assert_eq!(data, n.to_string());
-        words.send((n + 1).to_string().into()).await.expect("sent");
+        body_text.send((n + 1).to_string().into()).await.expect("sent");
     }
-    drop(words);
+    drop(body_text);
     let rest = answer.collect().await.expect("the end");
     assert_eq!(rest.to_bytes(), "5");
 }

@@ -47,8 +47,11 @@ async fn first_byte_timeout_returns_504() {
     let a = Web::start("a", |_| Reply::Silence).await;
     let settings = times(Timeouts { first_byte: SHORT, ..Timeouts::default() });
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
-    let (status, words) = get(proxy.address(), "web", "/").await;
-    assert!(status == 504 && words.contains("did not answer within 150ms"), "{status} {words}");
+    let (status, body_text) = get(proxy.address(), "web", "/").await;
+    assert!(
+        status == 504 && body_text.contains("did not answer within 150ms"),
+        "{status} {body_text}"
+    );
     assert_eq!(a.seen().len(), 1);
 }
 
@@ -82,8 +85,11 @@ async fn concurrency_limit_returns_503_naming_the_limit() {
     while a.seen().is_empty() {
         tokio::task::yield_now().await;
     }
-    let (status, words) = get(proxy.address(), "web", "/").await;
-    assert!(status == 503 && words.contains("1 open requests, which is the limit"), "{words}");
+    let (status, body_text) = get(proxy.address(), "web", "/").await;
+    assert!(
+        status == 503 && body_text.contains("1 open requests, which is the limit"),
+        "{body_text}"
+    );
     // A client that disconnects frees its slot.
     drop(first);
     let begun = Instant::now();

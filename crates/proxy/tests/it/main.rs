@@ -69,8 +69,8 @@ async fn explicit_route_takes_precedence_over_service_names() {
     assert_eq!(get(at, "X.example:80", "/web/api/y?z").await, (200, "shop".into()));
     assert!(shop.seen()[0].starts_with("GET /y?z HTTP/1.1\r\n"), "{:?}", shop.seen());
     assert_eq!(get(at, "x.example", "/web/other").await, (200, "web".into()));
-    let (status, words) = get(at, "gone.example", "/web/").await;
-    assert!(status == 503 && words.contains("gone"), "{status} {words}");
+    let (status, body_text) = get(at, "gone.example", "/web/").await;
+    assert!(status == 503 && body_text.contains("gone"), "{status} {body_text}");
     directory.set_routes(std::iter::empty());
     assert_eq!(get(at, "x.example", "/web/api").await, (200, "web".into()));
 }

@@ -6,9 +6,9 @@ use synod_proxy::{AdminServer, Catalog, Proxy, Settings};
 #[tokio::test]
 async fn metrics_use_haproxy_names() {
     let (a, b) = (Web::plain("a").await, Web::plain("b").await);
-    let mut sick = b.instance("we\"b");
-    (sick.record.active, sick.record.healthy) = (false, Some(false));
-    let (proxy, directory) = proxy(Settings::default(), vec![a.instance("we\"b"), sick]).await;
+    let mut unhealthy = b.instance("we\"b");
+    (unhealthy.record.active, unhealthy.record.healthy) = (false, Some(false));
+    let (proxy, directory) = proxy(Settings::default(), vec![a.instance("we\"b"), unhealthy]).await;
     for _ in 0..3 {
         assert_eq!(get(proxy.address(), "x", "/we\"b").await.0, 200);
     }
@@ -41,8 +41,8 @@ async fn registry_outage_keeps_the_table_and_reports_its_age() {
     let proxy = Proxy::start("127.0.0.1:0", directory.clone()).await.expect("a port");
     let pages = AdminServer::start("127.0.0.1:0", directory.clone()).await.expect("a port");
     directory.mark_unreachable("nobody there".into());
-    let (status, words) = get(proxy.address(), "web", "/").await;
-    assert!(status == 503 && words.contains("not known yet: nobody there"), "{words}");
+    let (status, body_text) = get(proxy.address(), "web", "/").await;
+    assert!(status == 503 && body_text.contains("not loaded yet: nobody there"), "{body_text}");
     directory.set(vec![a.instance("web")]);
     assert!(get(pages.address(), "x", "/").await.1.contains("is up to date"));
     directory.mark_unreachable("no quorum".into());
@@ -69,14 +69,14 @@ async fn request_trace_is_available_by_id() {
     );
     assert!(b.seen().iter().all(|head| head.contains("\r\nx-request-id: mine\r\n")));
     let pages = AdminServer::start("127.0.0.1:0", directory).await.expect("a port");
-    let told = async |id: &str| get(pages.address(), "x", &format!("/requests/{id}")).await;
-    let (status, text) = told("mine").await;
+    let reply = async |id: &str| get(pages.address(), "x", &format!("/requests/{id}")).await;
+    let (status, text) = reply("mine").await;
     assert!(status == 200 && text.contains("by its host"), "{text}");
-    assert_eq!(told("another").await.0, 404);
+    assert_eq!(reply("another").await.0, 404);
     // A client that sent no ID gets one from the proxy.
     let answer =
         wire(proxy.address(), "GET /x HTTP/1.1\r\nHost: none\r\nConnection: close\r\n\r\n").await;
     let id = answer.split("x-request-id: ").nth(1).and_then(|rest| rest.split("\r\n").next());
-    let (_, text) = told(id.expect("an id")).await;
+    let (_, text) = reply(id.expect("an id")).await;
     assert!(text.contains(r#""status":503"#) && text.contains("no service"), "{text}");
 }

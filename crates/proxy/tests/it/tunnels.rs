@@ -8,7 +8,7 @@ use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-const ASK: &str = "GET /chat HTTP/1.1\r\nHost: web\r\nConnection: keep-alive, Upgrade\r\n\
+const UPGRADE_REQUEST: &str = "GET /chat HTTP/1.1\r\nHost: web\r\nConnection: keep-alive, Upgrade\r\n\
                    Upgrade: websocket\r\nSec-WebSocket-Key: x\r\n\r\n";
 
 /// Starts a server that accepts an upgrade, echoes its input, and sends `goodbye` at EOF.
@@ -44,7 +44,7 @@ async fn chat() -> Web {
 
 async fn open(to: SocketAddr) -> (TcpStream, String) {
     let mut stream = TcpStream::connect(to).await.expect("a connection");
-    stream.write_all(ASK.as_bytes()).await.expect("sent");
+    stream.write_all(UPGRADE_REQUEST.as_bytes()).await.expect("sent");
     let mut buffer = String::new();
     let head = message(&mut stream, &mut buffer).await.expect("an answer");
     assert!(head.starts_with("HTTP/1.1 101 "), "{head}");
@@ -70,9 +70,9 @@ async fn websocket_is_bidirectional_and_supports_half_close() {
     let (proxy, directory) = proxy(Settings::default(), vec![web.instance("web")]).await;
     let (mut stream, begun) = open(proxy.address()).await;
     read_until(&mut stream, begun, "welcome;").await;
-    for words in ["one", "two"] {
-        stream.write_all(words.as_bytes()).await.expect("sent");
-        read_until(&mut stream, String::new(), words).await;
+    for body_text in ["one", "two"] {
+        stream.write_all(body_text.as_bytes()).await.expect("sent");
+        read_until(&mut stream, String::new(), body_text).await;
     }
     let seen = web.seen().remove(0);
     assert!(seen.contains("upgrade: websocket\r\n") && seen.contains("sec-websocket-key: x\r\n"));

@@ -12,16 +12,14 @@ pub(crate) fn check(settings: &Settings) -> Outcome {
         return Ok(());
     }
     if dir.join("member/snap/db").exists() {
-        return Err(
-            "data-dir has the data of an etcd: give this node a folder of its own, made by \
-                    `synod snapshot restore` from that folder's file member/snap/db"
-                .into(),
-        );
+        return Err("data-dir contains etcd's data: give this node its own directory, created by \
+                    `synod snapshot restore` from etcd's file member/snap/db"
+            .into());
     }
     let joins = *settings.initial_cluster_state.value() == ClusterState::Existing;
     if joins && parse_initial_cluster(&settings.initial_cluster)?.len() == 1 {
         return Err(
-            "initial-cluster-state is existing, but initial-cluster names no other: `synod member \
+            "initial-cluster-state is existing, but initial-cluster names no other member: `synod member \
                     add` prints what a new member starts with"
                 .into(),
         );
@@ -52,7 +50,7 @@ fn check_peer_urls(settings: &Settings) -> Outcome {
     if settings.initial_advertise_peer_urls == settings.listen_peer_urls {
         return Err(format!(
             "initial-cluster has {} at {}, but it listens for peers at {}: set listen-peer-urls (and \
-             listen-client-urls), or initial-advertise-peer-urls if something stands between",
+             listen-client-urls), or initial-advertise-peer-urls if there is a proxy or NAT in between",
             settings.name,
             listed.join(" and "),
             advertised.join(",")
@@ -73,7 +71,7 @@ mod tests {
 
     #[test]
     fn misconfigured_first_start_is_refused() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let at = |advertised: &str, state: &str, cluster: &str| {
             let mut settings = Settings {
                 initial_advertise_peer_urls: advertised.into(),
@@ -90,9 +88,9 @@ mod tests {
         assert_eq!(with("existing", "a=http://127.0.0.1:1,b=http://127.0.0.1:2"), Ok(()));
         let pair = "default=http://127.0.0.1:2380,b=http://127.0.0.1:2";
         assert_eq!(with("new", pair), Ok(()));
-        let deaf = with("new", &pair.replace("127.0.0.1:2380", "10.0.0.1:2380"));
-        let deaf = deaf.expect_err("nobody hears the others there");
-        assert!(deaf.contains("set listen-peer-urls"), "{deaf}");
+        let unreachable = with("new", &pair.replace("127.0.0.1:2380", "10.0.0.1:2380"));
+        let unreachable = unreachable.expect_err("nobody hears the others there");
+        assert!(unreachable.contains("set listen-peer-urls"), "{unreachable}");
         let elsewhere = at("http://127.0.0.1:3", "new", "default=http://127.0.0.1:1");
         let elsewhere = elsewhere.expect_err("two places");
         assert!(elsewhere.contains("initial-advertise-peer-urls"), "{elsewhere}");

@@ -46,13 +46,13 @@ impl EtcdFile {
                         let prefix = if inner.starts_with("allowed") { allowed } else { prefix };
                         // Do not ignore an unknown key here: it may be meant to restrict access.
                         if !file.set_flag(&format!("{prefix}{inner}"), value) {
-                            return Err(format!("{name}: {inner} is not known here"));
+                            return Err(format!("{name}: unknown key {inner}"));
                         }
                     }
                 }
-                (Some(_), _) => return Err(format!("{name} has no names below it")),
+                (Some(_), _) => return Err(format!("{name} does not take nested keys")),
                 (None, _) if name == "discovery-config" => {
-                    return Err(format!("{name}: this is not built: give initial-cluster"));
+                    return Err(format!("{name}: not supported; use initial-cluster"));
                 }
                 (None, value) => {
                     if !file.set_flag(&name, &value) {
@@ -132,8 +132,8 @@ mod tests {
                 "client-cert-outh is not known",
             ),
             ("client-transport-security: {allowed-cn: [a]}", "allowed-cn is not known"),
-            ("peer-transport-security: yes", "no names below"),
-            ("discovery-config: {endpoints: [a]}", "give initial-cluster"),
+            ("peer-transport-security: yes", "does not take nested keys"),
+            ("discovery-config: {endpoints: [a]}", "use initial-cluster"),
             ("- x", "a section is expected here"),
             ("name: [", "this cannot be read"),
         ] {

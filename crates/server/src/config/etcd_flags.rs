@@ -13,18 +13,18 @@ pub(crate) enum FlagHandling {
 
 use FlagHandling::{Applied, Ignored, Rejected};
 
-const NO_V2: &str = "the v2 interface and its proxy are not a part of Synod";
-const OWN_STORE: &str = "the state is kept in another way than etcd's";
-const DISCOVERY: &str = "discovery services are not built";
-const ONE_JOURNAL: &str = "the journal drops what it does not need by itself";
+const NO_V2: &str = "the v2 API and its proxy are not supported";
+const OWN_STORE: &str = "Synod has a different storage engine";
+const DISCOVERY: &str = "discovery services are not supported";
+const ONE_JOURNAL: &str = "the journal is truncated automatically";
 const LOGS: &str = "logs go to standard error";
-const HEALTH: &str = "a node looks at its health when it is asked for it";
+const HEALTH: &str = "health is checked on request";
 
 /// etcd's flags: name, default and handling.
 pub(crate) const FLAGS: &[(&str, &str, FlagHandling)] = &[
     ("name", "default", Applied("name")),
     ("data-dir", "NAME.etcd", Applied("data-dir")),
-    ("wal-dir", "", Ignored("the journal stands in the data directory")),
+    ("wal-dir", "", Ignored("the journal is in the data directory")),
     ("snapshot-count", "100000", Ignored(ONE_JOURNAL)),
     ("heartbeat-interval", "100", Applied("heartbeat-ms")),
     ("election-timeout", "1000", Applied("election-ms")),
@@ -42,7 +42,7 @@ pub(crate) const FLAGS: &[(&str, &str, FlagHandling)] = &[
     ("max-concurrent-streams", "4294967295", Applied("max-concurrent-streams")),
     ("grpc-keepalive-min-time", "5s", Ignored("clients may ping as often as they like")),
     ("grpc-keepalive-interval", "2h", Ignored("the server pings every 30 s")),
-    ("grpc-keepalive-timeout", "20s", Ignored("it is 20 s")),
+    ("grpc-keepalive-timeout", "20s", Ignored("the timeout is fixed at 20 s")),
     ("socket-reuse-port", "false", Rejected("two servers on one port would split the clients")),
     ("socket-reuse-address", "false", Ignored("the address is reused as the system allows")),
     (
@@ -54,20 +54,20 @@ pub(crate) const FLAGS: &[(&str, &str, FlagHandling)] = &[
     ("initial-cluster-state", "new", Applied("initial-cluster-state")),
     ("initial-cluster-token", "etcd-cluster", Applied("initial-cluster-token")),
     ("advertise-client-urls", "http://localhost:2379", Applied("advertise-client-urls")),
-    ("discovery", "", Rejected("discovery services are not built: give --initial-cluster")),
+    ("discovery", "", Rejected("discovery services are not supported: use --initial-cluster")),
     ("discovery-fallback", "proxy", Ignored(NO_V2)),
     ("discovery-proxy", "", Ignored(NO_V2)),
-    ("discovery-srv", "", Rejected("discovery by DNS is not built: give --initial-cluster")),
-    ("discovery-srv-name", "", Ignored("discovery by DNS is not built")),
+    ("discovery-srv", "", Rejected("DNS discovery is not supported: use --initial-cluster")),
+    ("discovery-srv-name", "", Ignored("DNS discovery is not supported")),
     (
         "strict-reconfig-check",
         "true",
-        Ignored("it is always on: off, a change could lose the quorum"),
+        Ignored("always on, because a reconfiguration could otherwise lose the quorum"),
     ),
     (
         "pre-vote",
         "true",
-        Ignored("it is always on: off, a returning member would disturb the leader"),
+        Ignored("always on, because a returning member would otherwise disrupt the leader"),
     ),
     ("auto-compaction-retention", "0", Applied("auto-compaction-s")),
     ("auto-compaction-mode", "periodic", Applied("auto-compaction-revisions")),
@@ -91,22 +91,22 @@ pub(crate) const FLAGS: &[(&str, &str, FlagHandling)] = &[
     ("peer-crl-file", "", Applied("peer-crl-file")),
     ("cipher-suites", "", Applied("cipher-suites")),
     ("cors", "*", Applied("cors")),
-    ("host-whitelist", "*", Rejected("checking the Host header is not built")),
+    ("host-whitelist", "*", Rejected("Host header checks are not supported")),
     ("auth-token", "simple", Applied("auth-token")),
     ("bcrypt-cost", "10", Applied("bcrypt-cost")),
     ("auth-token-ttl", "300", Applied("auth-token-ttl-s")),
     ("enable-pprof", "false", Ignored("there are no profiling pages")),
-    ("metrics", "basic", Ignored("all metrics are always there")),
+    ("metrics", "basic", Ignored("all metrics are always exported")),
     ("listen-metrics-urls", "", Applied("listen-metrics-urls")),
     ("logger", "zap", Ignored(LOGS)),
     ("log-outputs", "default", Ignored(LOGS)),
     ("log-level", "info", Applied("log-level")),
     ("enable-log-rotation", "false", Ignored(LOGS)),
     ("log-rotation-config-json", "", Ignored(LOGS)),
-    ("enable-distributed-tracing", "false", Ignored("tracing is not built")),
-    ("distributed-tracing-address", "localhost:4317", Ignored("tracing is not built")),
-    ("distributed-tracing-service-name", "etcd", Ignored("tracing is not built")),
-    ("distributed-tracing-instance-id", "", Ignored("tracing is not built")),
+    ("enable-distributed-tracing", "false", Ignored("tracing is not supported")),
+    ("distributed-tracing-address", "localhost:4317", Ignored("tracing is not supported")),
+    ("distributed-tracing-service-name", "etcd", Ignored("tracing is not supported")),
+    ("distributed-tracing-instance-id", "", Ignored("tracing is not supported")),
     ("proxy", "off", Rejected(NO_V2)),
     ("proxy-failure-wait", "5000", Ignored(NO_V2)),
     ("proxy-refresh-interval", "30000", Ignored(NO_V2)),
@@ -146,7 +146,7 @@ pub(crate) const FLAGS: &[(&str, &str, FlagHandling)] = &[
     (
         "discovery-endpoints",
         "",
-        Rejected("discovery services are not built: give --initial-cluster"),
+        Rejected("discovery services are not supported: use --initial-cluster"),
     ),
     ("discovery-token", "", Ignored(DISCOVERY)),
     ("discovery-dial-timeout", "2s", Ignored(DISCOVERY)),
@@ -160,38 +160,46 @@ pub(crate) const FLAGS: &[(&str, &str, FlagHandling)] = &[
     ("discovery-cacert", "", Ignored(DISCOVERY)),
     ("discovery-user", "", Ignored(DISCOVERY)),
     ("discovery-password", "", Ignored(DISCOVERY)),
-    ("client-cert-file", "", Ignored("the gateway makes no connection that could show it")),
-    ("client-key-file", "", Ignored("the gateway makes no connection that could show it")),
+    (
+        "client-cert-file",
+        "",
+        Ignored("the JSON gateway runs in-process and needs no client certificate"),
+    ),
+    (
+        "client-key-file",
+        "",
+        Ignored("the JSON gateway runs in-process and needs no client certificate"),
+    ),
     ("peer-client-cert-file", "", Applied("peer-client-cert-file")),
     ("peer-client-key-file", "", Applied("peer-client-key-file")),
-    ("raft-read-timeout", "5s", Ignored("a silent peer is noticed by its heartbeats")),
-    ("raft-write-timeout", "5s", Ignored("a silent peer is noticed by its heartbeats")),
-    ("enable-grpc-gateway", "true", Ignored("the JSON gateway is always there")),
-    ("feature-gates", "", Ignored("Synod has no features that are switched so")),
+    ("raft-read-timeout", "5s", Ignored("heartbeats detect an unresponsive peer")),
+    ("raft-write-timeout", "5s", Ignored("heartbeats detect an unresponsive peer")),
+    ("enable-grpc-gateway", "true", Ignored("the JSON gateway is always enabled")),
+    ("feature-gates", "", Ignored("Synod has no feature gates")),
     ("log-format", "json", Applied("log-format")),
     ("disable-log-sampling", "false", Ignored(LOGS)),
-    ("distributed-tracing-sampling-rate", "0", Ignored("tracing is not built")),
+    ("distributed-tracing-sampling-rate", "0", Ignored("tracing is not supported")),
     (
         "enable-lease-checkpoint-persist",
         "false",
         Ignored("leases always keep their remaining time"),
     ),
     ("compaction-sleep-interval", "0s", Ignored(OWN_STORE)),
-    ("downgrade-check-time", "5s", Ignored("downgrades are not built")),
+    ("downgrade-check-time", "5s", Ignored("downgrades are not supported")),
     ("warning-unary-request-duration", "300ms", Applied("slow-request-ms")),
     ("memory-mlock", "false", Ignored(OWN_STORE)),
-    ("max-learners", "1", Ignored("as many as there are voters may learn")),
+    ("max-learners", "1", Ignored("there may be as many learners as voters")),
     ("force-new-cluster", "false", Rejected("use `synod snapshot save` and `restore` instead")),
     ("unsafe-no-fsync", "false", Ignored("Synod never acknowledges what is not durable")),
     (
         "experimental-set-member-localaddr",
         "false",
-        Ignored("the system chooses the address that peers are called from"),
+        Ignored("the system chooses the source address of peer connections"),
     ),
     ("experimental-health-check-interval", "0s", Ignored(HEALTH)),
     ("experimental-health-check-timeout", "0s", Ignored(HEALTH)),
     ("experimental-health-check-apply-lag", "0", Ignored(HEALTH)),
     ("experimental-health-check-failure-threshold", "0", Ignored(HEALTH)),
     ("experimental-health-check-success-threshold", "0", Ignored(HEALTH)),
-    ("config-file", "", Applied("the same flags; others are then not looked at, as in etcd")),
+    ("config-file", "", Applied("the same flags; as in etcd, the command line is then ignored")),
 ];

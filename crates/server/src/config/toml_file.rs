@@ -22,7 +22,7 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Outcome<T> {
         let hidden = text.lines().nth(number).and_then(synod_monitor_rules::hidden_mistake).map(str::to_owned);
         let why = hidden.or_else(|| explain_serde_error(e.message())).unwrap_or_else(|| {
             if e.message().starts_with("duplicate key") {
-                "this name stands there twice".into()
+                "this key is set twice".into()
             } else if e.message().contains("escape") {
                 r"in double quotes \ begins a special character: write it as \\, or the text in single quotes"
                     .into()
@@ -30,9 +30,9 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Outcome<T> {
                 // The TOML is valid, so use the message of the type that rejected it.
                 e.message().to_owned()
             } else if line.contains('=') && rest.starts_with(char::is_alphabetic) {
-                "a text needs quotes around it".into()
+                "a string needs quotes around it".into()
             } else {
-                "this is not TOML: each line is NAME = VALUE, with quotes around texts".into()
+                "this is not TOML: each line is NAME = VALUE, with quotes around strings".into()
             }
         });
         format!("line {} column {}: {why}", number + 1, line.chars().count() + 1)
@@ -48,8 +48,8 @@ mod tests {
     fn errors_use_plain_language_and_give_position() {
         for (text, wanted) in [
             ("\nnmae = \"x\"", "line 2 column 1: \"nmae\" is not known here: is \"name\" meant?"),
-            ("name = n1", "line 1 column 8: a text needs quotes around it"),
-            ("name = \"a\"\nname = \"b\"", "line 2 column 1: this name stands there twice"),
+            ("name = n1", "line 1 column 8: a string needs quotes around it"),
+            ("name = \"a\"\nname = \"b\"", "line 2 column 1: this key is set twice"),
             ("name = 5", "line 1 column 8: a text is expected here, not 5"),
             ("jobs = \"yes\"", "line 1 column 8: true or false is expected here, not a text"),
             ("heartbeat-ms = \"5\"", "a whole number, 0 or more, is expected here, not a text"),
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn file_with_bom_crlf_or_utf16_is_read() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("synod.toml");
         let text = "name = \"n1\"\r\nheartbeat-ms = 30";
         let wide: Vec<u8> =

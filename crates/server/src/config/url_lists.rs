@@ -49,9 +49,9 @@ pub fn resolve_urls(setting: &str, list: &str) -> Outcome<Vec<SocketAddr>> {
         let found = rest.to_socket_addrs().map_err(|e| match e.kind() {
             // The system's message would blame the host name.
             std::io::ErrorKind::InvalidInput => {
-                format!("{setting}: {url:?} has no port: say http://HOST:PORT")
+                format!("{setting}: {url:?} has no port; expected http://HOST:PORT")
             }
-            _ => format!("{setting}: the host in {url:?} is not found: {e}"),
+            _ => format!("{setting}: cannot resolve the host in {url:?}: {e}"),
         })?;
         all.extend(prefer_ipv4(found));
     }

@@ -78,7 +78,7 @@ impl CertificateArgs {
     pub fn run(&self) -> Outcome {
         let user = &self.user;
         if user.is_empty() || user.contains('/') || user == MEMBER_COMMON_NAME {
-            return Err(format!("{user:?} is no name of a user for whom a file can be made"));
+            return Err(format!("the user name {user:?} cannot be used as a file name"));
         }
         let authority = ClusterCa::open(&self.cluster_file)?;
         let CertPair { cert, key } = authority.issue(user, self.hosts.clone(), DAY * self.days)?;
@@ -167,10 +167,8 @@ fn hosts(s: &Settings) -> Vec<String> {
     };
     // For virtual-hosted-style S3 requests.
     let domain = s.s3_domain.trim_matches('.');
-    let buckets = match domain.is_empty() {
-        true => Vec::new(),
-        false => vec![domain.to_owned(), format!("*.{domain}")],
-    };
+    let buckets =
+        if domain.is_empty() { Vec::new() } else { vec![domain.to_owned(), format!("*.{domain}")] };
     let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let always = ["localhost".to_owned(), "127.0.0.1".into(), "::1".into(), machine];
     let all: BTreeSet<String> = lists
@@ -231,7 +229,7 @@ pub fn prepare(settings: &Settings) -> Outcome {
         && parse_initial_cluster(&settings.initial_cluster)?.len() == 1
     {
         write_new(file, &ClusterCa::generate()?, create_new())?;
-        tracing::info!(file = %file.display(), "made the cluster's file: keep a copy elsewhere");
+        tracing::info!(file = %file.display(), "created the cluster file; keep a copy elsewhere");
     }
     certify(settings)?;
     let settings = settings.clone();
@@ -239,7 +237,7 @@ pub fn prepare(settings: &Settings) -> Outcome {
         loop {
             tokio::time::sleep(RENEWAL_INTERVAL).await;
             if let Err(error) = certify(&settings) {
-                tracing::warn!(error, "this node's certificate is not renewed");
+                tracing::warn!(error, "cannot renew this node's certificate");
             }
         }
     });

@@ -56,9 +56,10 @@ impl Guard for UserGuard {
         let (from, action) = (caller.address.ip(), AuthAction::Call(need));
         let certificate = caller.certificate.as_deref();
         // A token or password cannot override a revoked certificate.
-        let presented = match certificate.is_some_and(|one| one.is_revoked(&users)) {
-            true => Credentials::None,
-            false => (self.credentials)(request),
+        let presented = if certificate.is_some_and(|one| one.is_revoked(&users)) {
+            Credentials::None
+        } else {
+            (self.credentials)(request)
         };
         let who = match presented {
             Credentials::Token(token) => match self.login.verify_token(&users, &token) {

@@ -48,7 +48,7 @@ fn passwords_and_tokens_are_not_printed() {
         ..Settings::default()
     });
 
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("secret");
     std::fs::write(&file, SECRET).expect("a file");
     let signer = JwtSigner::open("HS256", None, Some(&file)).expect("a signer");
@@ -78,7 +78,7 @@ fn what_prometheus_keeps_to_itself_is_not_printed() {
 
 #[tokio::test]
 async fn private_keys_are_not_printed() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let [file, cert_file, key_file] = ["c.pem", "n.pem", "n.key"].map(|name| dir.path().join(name));
     let text = ClusterCa::generate().expect("an authority");
     std::fs::write(&file, &text).expect("a file");

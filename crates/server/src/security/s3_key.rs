@@ -15,9 +15,8 @@ const KEY_PATH: &str = "/synod/objects/key";
 /// Registers the page.
 pub fn route(router: &mut Router, keyspace: &Keyspace) {
     let keyspace = keyspace.clone();
-    let permission = |request: &Request| match is_read_only(request.method()) {
-        true => RequiredAccess::User,
-        false => RequiredAccess::Root,
+    let permission = |request: &Request| {
+        if is_read_only(request.method()) { RequiredAccess::User } else { RequiredAccess::Root }
     };
     router.route(KEY_PATH, permission, move |request: Request, caller: Caller| {
         let keyspace = keyspace.clone();
@@ -69,7 +68,7 @@ async fn caller_key_pair(
     keyspace.barrier().await.map_err(|e| unavailable(e.to_string()))?;
     let found = keyspace.handle().published().page(&single_key(S3_SECRET), 1, usize::MAX);
     let record = found.map_err(|e| unavailable(e.to_string()))?.pop().ok_or_else(|| {
-        let why = "the cluster has no objects: start its nodes with --listen-s3-urls";
+        let why = "the cluster has no object store: start its nodes with --listen-s3-urls";
         (StatusCode::NOT_FOUND, why.to_owned())
     })?;
     let secret = keyspace.sealer().open(&record.key, &record.value);

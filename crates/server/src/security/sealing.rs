@@ -104,9 +104,8 @@ pub(crate) fn start(router: &mut Router, keyspace: &Keyspace) {
         tokio::spawn(check_keys(keyspace.sealer().clone()));
     }
     let keyspace = keyspace.clone();
-    let permission = |request: &Request| match is_read_only(request.method()) {
-        true => RequiredAccess::User,
-        false => RequiredAccess::Root,
+    let permission = |request: &Request| {
+        if is_read_only(request.method()) { RequiredAccess::User } else { RequiredAccess::Root }
     };
     router.route(SECRETS_PATH, permission, move |request: Request, caller: Caller| {
         let keyspace = keyspace.clone();

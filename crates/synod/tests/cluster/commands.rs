@@ -221,7 +221,7 @@ fn etcd_subcommand_accepts_etcd_flags_and_environment() {
     let (ok, out, _) = synod(&["etcd", "--version"]);
     assert!(ok && out.starts_with("etcd Version: 3."), "{out}");
     let (ok, _, err) = synod(&["etcd", "--discovery", "http://127.0.0.1:1"]);
-    assert!(!ok && err.contains("discovery services are not built"), "{err}");
+    assert!(!ok && err.contains("discovery services are not supported"), "{err}");
     let dir = tempfile::tempdir().expect("a folder");
     let ports = free_ports(2);
     let (client, peer) = (ports[0], ports[1]);

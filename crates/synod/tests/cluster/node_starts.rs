@@ -115,7 +115,7 @@ fn systemd_is_notified_of_ready_and_stopping() {
     // If nothing listens on the socket, the node logs that and keeps running.
     let gone = dir.path().join("gone");
     let node = Alone::start("server", &[], &[("NOTIFY_SOCKET", gone.to_str().expect("a path"))]);
-    node.until("the supervisor could not be told");
+    node.until("cannot notify the service manager");
     let endpoint = format!("127.0.0.1:{}", node.client);
     let (ok, _, err) = synod(&["put", "a", "b", "--endpoints", &endpoint]);
     assert!(ok, "{err}");

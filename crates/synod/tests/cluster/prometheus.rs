@@ -156,7 +156,7 @@ fn synod_scrapes_and_writes_to_a_real_prometheus() {
     std::fs::write(&config, "scrape_configs: 1").expect("written");
     cluster.signal(0, "-HUP");
     let begun = Instant::now();
-    while !cluster.log(0).contains("the monitor's configuration stays as it was") {
+    while !cluster.log(0).contains("keeping the monitor's previous configuration") {
         assert!(begun.elapsed() < scaled(PATIENCE), "{}", cluster.log(0));
         std::thread::sleep(Duration::from_millis(50));
     }

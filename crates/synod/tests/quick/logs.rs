@@ -68,7 +68,7 @@ fn log_lines_are_json_with_documented_fields() {
     write("global: {scrape_interval: soon}\n");
     cluster.signal(new, "-HUP");
     let refused =
-        until(&cluster, new, |f| f["message"] == "the monitor's configuration stays as it was");
+        until(&cluster, new, |f| f["message"] == "keeping the monitor's previous configuration");
     assert!(refused["error"].as_str().is_some_and(|e| e.contains("soon")), "{refused}");
 
     let (listed, mut count) = (listed(), 0);
