@@ -49,7 +49,7 @@ pub async fn update_bucket(
             return Ok(());
         }
     }
-    let message = format!("The bucket {:?} is being changed; try again.", call.bucket);
+    let message = format!("The bucket {:?} was modified concurrently; try again.", call.bucket);
     Err(S3Error::new(StatusCode::CONFLICT, "OperationAborted", message))
 }
 
@@ -88,9 +88,10 @@ pub async fn write(call: &S3Request, name: &str, record: &impl Serialize) -> S3R
         let message = format!("These settings take {length} bytes, more than {SETTING_MAX}.");
         return Err(S3Error::bad_request("InvalidRequest", message));
     }
-    match call.ctx.keys.commit(change).await? {
-        true => Ok(()),
-        false => Err(S3Error::no_such_bucket(&call.bucket)),
+    if call.ctx.keys.commit(change).await? {
+        Ok(())
+    } else {
+        Err(S3Error::no_such_bucket(&call.bucket))
     }
 }
 
