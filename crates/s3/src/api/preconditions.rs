@@ -60,7 +60,7 @@ impl Preconditions {
         written: Option<&str>,
     ) -> S3Result<Preconditions> {
         let bad = |text: &str| {
-            let message = format!("{text:?} is no size or time of an object.");
+            let message = format!("{text:?} is not a valid size or time.");
             S3Error::bad_request("InvalidArgument", message)
         };
         let second =
@@ -143,9 +143,8 @@ pub fn parse_range(text: &str, size: u64) -> S3Result<Option<(u64, u64)>> {
     else {
         return Ok(None);
     };
-    let number = |text: &str| match text.bytes().all(|byte| byte.is_ascii_digit()) {
-        true => text.parse::<u64>().ok(),
-        false => None,
+    let number = |text: &str| {
+        if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse::<u64>().ok() } else { None }
     };
     let found = match (number(from), number(to)) {
         (None, Some(last)) if from.is_empty() => (size.saturating_sub(last), size),
@@ -154,7 +153,7 @@ pub fn parse_range(text: &str, size: u64) -> S3Result<Option<(u64, u64)>> {
         _ => return Ok(None),
     };
     if found.0 >= found.1 {
-        let message = format!("The object has {size} bytes, and {text:?} has none of them.");
+        let message = format!("The range {text:?} is outside the object's {size} bytes.");
         let status = http::StatusCode::RANGE_NOT_SATISFIABLE;
         let error = S3Error::new(status, "InvalidRange", message);
         return Err(error.with_header("content-range", format!("bytes */{size}")));

@@ -224,7 +224,7 @@ fn etcd_subcommand_accepts_etcd_flags_and_environment() {
     let (ok, out, _) = synod(&["etcd", "--version"]);
     assert!(ok && out.starts_with("etcd Version: 3."), "{out}");
     let (ok, _, err) = synod(&["etcd", "--discovery", "http://127.0.0.1:1"]);
-    assert!(!ok && err.contains("discovery services are not built"), "{err}");
+    assert!(!ok && err.contains("discovery services are not supported"), "{err}");
     let dir = tempfile::tempdir().expect("a directory");
     let ports = free_ports(2);
     let (client, peer) = (ports[0], ports[1]);
@@ -298,11 +298,11 @@ fn connection_errors_name_the_unreachable_endpoint() {
     agent.args(register).stdout(Stdio::null()).stderr(log.reopen().expect("the file"));
     let _agent = Process::spawn(&mut agent);
     let read = || std::fs::read_to_string(log.path()).expect("the file");
-    wait_until("the agent's report", || read().contains("has no session"));
+    wait_until("the agent's report", || read().contains("cannot open a session"));
     // The agent retries meanwhile, and must not repeat the message.
     std::thread::sleep(Duration::from_secs(2));
     let reported = read();
-    assert_eq!(reported.matches("has no session").count(), 1, "{reported}");
+    assert_eq!(reported.matches("cannot open a session").count(), 1, "{reported}");
     assert!(reported.contains(&away), "{reported}");
 }
 
