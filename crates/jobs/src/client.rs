@@ -39,17 +39,17 @@ impl fmt::Display for JobError {
             JobError::Invalid(why) => write!(f, "{why}"),
             JobError::StillActive(name) => write!(
                 f,
-                "job {name:?} has not ended; stop it first (`synod job stop {name}`) or take \
+                "job {name:?} has not ended; stop it first (`synod job stop {name}`) or use \
                  another name"
             ),
             JobError::Stopping(name) => {
-                write!(f, "job {name:?} is being stopped: try again in some seconds")
+                write!(f, "job {name:?} is being stopped: try again in a few seconds")
             }
             JobError::NotFound(name) => {
                 write!(f, "there is no job {name:?} (`synod job list` shows all)")
             }
             JobError::Contended(name) => {
-                write!(f, "job {name:?} was changed by others meanwhile; try again")
+                write!(f, "job {name:?} was changed concurrently; try again")
             }
             JobError::Cluster(e) => write!(f, "{e}"),
         }
@@ -304,8 +304,8 @@ impl JobClient {
     /// Writes a cluster-wide scheduling setting.
     async fn write_setting(&self, change: Change) -> Result<(), JobError> {
         // Invalidate placements computed from the old setting.
-        let turn = Change::Put(keys::PLACEMENT_FENCE.into(), encode(&now_ms()), 0);
-        self.client.write_if(Vec::new(), vec![change, turn], None).await?;
+        let fence = Change::Put(keys::PLACEMENT_FENCE.into(), encode(&now_ms()), 0);
+        self.client.write_if(Vec::new(), vec![change, fence], None).await?;
         Ok(())
     }
 }

@@ -155,7 +155,7 @@ impl DeployArgs {
         volumes::warn(&self.connect, &jobs, &job).await;
         for arg in self.misplaced_options() {
             note(&format!(
-                "{arg} belongs to the program, as all that follows --command: if it is meant for the service, \
+                "{arg} is passed to the program, like all that follows --command: if it is meant for the service, \
                  put it before"
             ));
         }
@@ -183,7 +183,7 @@ impl DeployArgs {
 
     /// Builds the job by applying the flags to the job file, or else to the current job.
     fn job(&self, file: Option<&Job>, current: Option<&Job>) -> Outcome<Job> {
-        let begun = match file {
+        let base = match file {
             // Keep the count that the autoscaler chose.
             Some(file) if file.scaling.is_some() => {
                 Job { count: current.map_or(file.count, |current| current.count), ..file.clone() }
@@ -191,7 +191,7 @@ impl DeployArgs {
             Some(file) => file.clone(),
             None => current.cloned().unwrap_or_else(|| default_service(&self.name)),
         };
-        let mut job = self.resources.apply(begun);
+        let mut job = self.resources.apply(base);
         // The volumes' files belong to this user, so a job file that names none keeps it.
         let owner = current.filter(|current| !current.volumes.is_empty());
         job.user = job.user.or_else(|| owner?.user.clone());
@@ -213,7 +213,7 @@ impl DeployArgs {
         job.env.extend(self.env.iter().cloned());
         job.env_from.extend(self.env_from.iter().cloned());
         if job.memory < MEMORY_MIN {
-            return Err(format!("{} bytes of memory are too few for any program", job.memory));
+            return Err(format!("{} bytes of memory are not enough for any program", job.memory));
         }
         if let Some(name) = &self.image {
             if job.image.is_none() {
@@ -258,7 +258,7 @@ pub(super) async fn scale(
 ) -> Outcome {
     if count == InstanceCount::Fixed(0) {
         return Err(format!(
-            "`synod job stop {name}` ends it; `synod deploy {name}` begins it again"
+            "`synod job stop {name}` stops it; `synod deploy {name}` starts it again"
         ));
     }
     let change = |current: Option<&Job>| {
@@ -289,7 +289,7 @@ pub(super) async fn revert(
 }
 
 pub(super) fn not_a_service(name: &str) -> String {
-    format!("there is no service {name:?}: `synod deploy` makes one")
+    format!("there is no service {name:?}: `synod deploy` creates one")
 }
 
 fn require_service(name: &str, current: Option<&Job>) -> Outcome<Job> {
@@ -300,9 +300,9 @@ fn require_service(name: &str, current: Option<&Job>) -> Outcome<Job> {
 fn absolute_command(command: &[String]) -> Outcome<Vec<String>> {
     let mut command = command.to_vec();
     if let Some(program) = command.first_mut().filter(|program| program.contains('/')) {
-        let whole: PathBuf = std::path::absolute(Path::new(program))
-            .map_err(|e| format!("{program}: its whole path is not known: {e}"))?;
-        *program = whole.into_os_string().into_string().map_err(|path| {
+        let absolute: PathBuf = std::path::absolute(Path::new(program))
+            .map_err(|e| format!("{program}: cannot determine its absolute path: {e}"))?;
+        *program = absolute.into_os_string().into_string().map_err(|path| {
             format!("{}: a program's path has to be UTF-8", path.to_string_lossy())
         })?;
     }
@@ -313,9 +313,9 @@ fn print_deployed(connect: &ConnectArgs, name: &str, version: u64, nodes: &[Stri
     match (connect.is_json(), nodes.len()) {
         (true, _) => println!("{}", json!({ "job": name, "version": version, "nodes": nodes })),
         (false, 0) => println!("{name}"),
-        (false, 1) => line!("{name}: 1 instance is well, at {}", nodes[0]),
+        (false, 1) => line!("{name}: 1 instance is healthy, at {}", nodes[0]),
         (false, count) => {
-            line!("{name}: {count} instances are well, at {}", nodes.join(", "));
+            line!("{name}: {count} instances are healthy, at {}", nodes.join(", "));
         }
     }
 }
@@ -339,12 +339,12 @@ pub(super) async fn wait_healthy(
             return Err(format!("job {name:?} was stopped"));
         }
         if let Some(failed) = rollout.failed.as_ref().filter(|failed| failed.version == version) {
-            let next = format!("what ran before goes on (version {})", rollout.version);
+            let next = format!("the previous version keeps running (version {})", rollout.version);
             return Err(format_failure(name, failed, &next));
         }
         if rollout.version != version {
             return Err(format!(
-                "somebody else has changed {name} meanwhile: version {} takes the place of this one",
+                "{name} was changed concurrently: version {} replaces this one",
                 rollout.version
             ));
         }
@@ -356,7 +356,7 @@ pub(super) async fn wait_healthy(
         if rollout.previous.is_none()
             && let Some(failed) = view.failure(record, now_ms())
         {
-            let next = format!("it is tried again until you stop it: `synod job stop {name}`");
+            let next = format!("it is retried until you stop it: `synod job stop {name}`");
             return Err(format_failure(name, &failed, &next));
         }
         progress.report(&view, known);
@@ -370,9 +370,9 @@ pub(super) async fn wait_healthy(
 fn format_failure(name: &str, failed: &RolloutFailure, next: &str) -> String {
     let RolloutFailure { version, stderr, .. } = failed;
     let mut message =
-        format!("version {version} of {name} is not well: {}\n", failed.describe(name));
+        format!("version {version} of {name} is unhealthy: {}\n", failed.describe(name));
     if !stderr.is_empty() {
-        message += &format!("  its last words:\n{}\n", show::printable_lines(stderr, "    "));
+        message += &format!("  end of its stderr:\n{}\n", show::printable_lines(stderr, "    "));
     }
     message + next
 }
@@ -399,7 +399,7 @@ impl RolloutProgress {
         let (record, name) = (&known.record, &known.record.job.name);
         let healthy = view.healthy_count(record);
         if std::mem::replace(&mut self.healthy, healthy) != healthy && healthy > 0 {
-            note(&format!("{healthy} of {} instances are well", record.job.count));
+            note(&format!("{healthy} of {} instances are healthy", record.job.count));
             self.started = Instant::now();
         }
         if self.started.elapsed() < REPORT_DELAY {
@@ -416,12 +416,12 @@ impl RolloutProgress {
         for number in 0..=record.job.count {
             if let Some(task) = view.task(name, number).filter(|task| !task.health_error.is_empty())
             {
-                message.push(format!("{name}/{number} is not well yet: {}", task.health_error));
+                message.push(format!("{name}/{number} is not healthy yet: {}", task.health_error));
             }
         }
         if healthy == record.job.count as usize && record.rollout.previous.is_none() {
             message.push(format!(
-                "all instances of {name} are well, and the node that places jobs does not say so: it may be \
+                "all instances of {name} are healthy, but the scheduler has not confirmed it: it may be \
                  of an older release"
             ));
         }
@@ -471,7 +471,7 @@ mod tests {
     #[test]
     fn relative_program_path_is_made_absolute() {
         let message = |all: &[&str]| all.iter().map(|arg| (*arg).to_owned()).collect::<Vec<_>>();
-        let here = std::env::current_dir().expect("a folder").display().to_string();
+        let here = std::env::current_dir().expect("a directory").display().to_string();
         assert_eq!(
             absolute_command(&message(&["./web", "./a"])),
             Ok(vec![format!("{here}/web"), "./a".into()])

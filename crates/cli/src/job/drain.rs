@@ -48,7 +48,7 @@ impl DrainArgs {
             return print_result(connect, &self.node, false, &format!("{name} takes tasks again"));
         }
         if self.detach {
-            return print_result(connect, &self.node, true, &format!("{name} gets nothing new"));
+            return print_result(connect, &self.node, true, &format!("{name} takes no new tasks"));
         }
         self.wait_drained(connect, jobs).await?;
         let next =
@@ -62,7 +62,7 @@ impl DrainArgs {
         loop {
             let view = views.borrow_and_update().clone();
             if !view.drains.contains_key(&self.node) {
-                return Err(format!("somebody lets {} take tasks again", self.node));
+                return Err(format!("the drain of {} was cancelled", self.node));
             }
             let remaining = view.remaining_on(&self.node);
             if remaining.is_empty() {
@@ -111,12 +111,12 @@ fn blocked_services(view: &JobSnapshot, node: &str) -> Vec<String> {
             view.explain_pending(known).or_else(|| view.explain_blocked_drain(name, now_ms()))
         {
             let reason = show::indented(&reason.to_string(), "  ");
-            return Some(format!("{name} has no place elsewhere yet\n{reason}"));
+            return Some(format!("{name} cannot be placed elsewhere yet\n{reason}"));
         }
         let task = |number| view.task(name, number).filter(|task| !task.health_error.is_empty());
         let sick = (0..view.shown_tasks(&known.record)).find_map(task)?;
         let reason = display_inline(sick.health_error.as_bytes());
-        Some(format!("{name} stays until its next instance is well: {reason}"))
+        Some(format!("{name} stays until its next instance is healthy: {reason}"))
     });
     waiting.collect()
 }

@@ -100,7 +100,7 @@ impl HoldArgs {
             && let Some(why) = view.explain_unplaceable(&job).filter(|why| !why.fits_empty)
         {
             return Err(format!(
-                "no node has {}\n{}\nnothing was asked for; --anyway waits for a node that has",
+                "no node has {}\n{}\nnothing was requested; --anyway waits for such a node",
                 job.resources(),
                 show::indented(&why.to_string(), "  ")
             ));
@@ -118,7 +118,7 @@ impl HoldArgs {
         };
         let acquired = tokio::select! {
             grant = session.acquire_resources(options) => grant.map_err(|e| e.to_string()),
-            () = report_shortage(&jobs, &job) => Err("nobody says why it waits".into()),
+            () = report_shortage(&jobs, &job) => Err("no reason is available".into()),
             signal = signals.termination() => Err(interrupted_message(signal)),
         };
         let grant = match acquired {
@@ -160,7 +160,7 @@ async fn hold(
     let doubt = async {
         tokio::select! {
             why = locks::wait_for_jeopardy(&session, "have the resources") => why,
-            () = grant.lost() => "they were taken from it, others may have them".to_owned(),
+            () = grant.lost() => "they were revoked, and others may hold them".to_owned(),
         }
     };
     let ended = run_held(command, &holding, Some(&session), signals, doubt).await;
@@ -171,8 +171,8 @@ async fn hold(
         };
         match tokio::time::timeout(locks::CLOSE_TIMEOUT, back).await {
             Ok(Ok(())) => {}
-            Ok(Err(e)) => note(&format!("giving the resources back: {e}")),
-            Err(_) => note("the resources could not be given back: they end with their session"),
+            Ok(Err(e)) => note(&format!("releasing the resources: {e}")),
+            Err(_) => note("the resources could not be released: they expire with their session"),
         }
     }
     match ended? {
@@ -201,7 +201,7 @@ pub(super) async fn list(connect: &ConnectArgs, client: &Client) -> Outcome {
         return Ok(());
     }
     if all.is_empty() {
-        println!("no program has resources; `synod job hold` takes some");
+        println!("no program holds resources; `synod job hold` reserves some");
     }
     let row = |grant: &ResourceGrant| {
         let where_to = match grant.node.is_empty() {

@@ -309,7 +309,7 @@ fn parse_task(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
                 "affinity" => job.preferences.affinities.push(parse_affinity(b)?),
                 "input" => {
                     let (like, bytes) = parse_condition(b, "size")?;
-                    let bytes = bytes.ok_or("input: how large is it? Say size = \"10GiB\"")?;
+                    let bytes = bytes.ok_or("input: size is required, such as size = \"10GiB\"")?;
                     let bytes = super::parse_bytes(&bytes)?;
                     job.preferences.inputs.push(Input { bytes, at: like.into() });
                 }
@@ -385,7 +385,7 @@ fn boolean(attribute: &Attribute) -> Outcome<bool> {
 
 pub(super) fn number<T: std::str::FromStr>(attribute: &Attribute) -> Outcome<T> {
     let text = text(attribute)?;
-    text.parse().map_err(|_| format!("{} = {text}: a whole number is taken", attribute.key()))
+    text.parse().map_err(|_| format!("{} = {text}: a whole number is expected", attribute.key()))
 }
 
 #[cfg(test)]

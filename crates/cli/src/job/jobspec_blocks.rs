@@ -38,7 +38,7 @@ pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes
                         ("type", kind) if ["http", "tcp"].contains(&&*kind) => {}
                         ("type", kind) => {
                             return Err(format!(
-                                "check: type = {kind:?}: http and tcp are known here"
+                                "check: type = {kind:?}: expected http or tcp"
                             ));
                         }
                         _ => notes.ignore_or_reject(inner, "check", &in_check)?,
@@ -92,7 +92,7 @@ pub(super) fn parse_scaling(block: &Block) -> Outcome<ScalingPolicy> {
     }
     scaling.metric = scaling_metric(query, target)?;
     match scaling.max {
-        0 => Err("scaling: how many instances at most? Say max = 10".into()),
+        0 => Err("scaling: max is required, such as max = 10".into()),
         _ => Ok(scaling),
     }
 }
@@ -105,7 +105,7 @@ pub(super) fn scaling_metric(
     match (query, target) {
         (Some(query), Some(target)) => Ok(Some(CustomMetric { query, target })),
         (None, None) => Ok(None),
-        _ => Err("a query needs a target, and a target a query: so much of its number is for one instance".into()),
+        _ => Err("a query needs a target (its value per instance), and a target needs a query".into()),
     }
 }
 

@@ -290,7 +290,7 @@ pub(super) async fn follow_until_done(
                     return Ok(EXIT_INTERRUPTED);
                 }
                 interrupted = true;
-                note("the job is stopped; interrupt again to leave it alone");
+                note("stopping the job; interrupt again to exit without waiting");
                 with_timeout(connect, jobs.stop(name)).await?;
             }
         }

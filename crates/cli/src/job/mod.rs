@@ -45,7 +45,7 @@ enum JobCommand {
     /// Run a job and stream its output until it finishes
     Run {
         #[command(flatten)]
-        what: Box<JobSpecArgs>,
+        spec: Box<JobSpecArgs>,
         /// Return without waiting for the job to finish
         #[arg(long)]
         detach: bool,
@@ -160,7 +160,7 @@ enum JobCommand {
     Enter {
         #[arg(long)]
         run_as: Option<String>,
-        entrances: Vec<PathBuf>,
+        cgroup_files: Vec<PathBuf>,
         #[arg(last = true)]
         command: Vec<String>,
     },
@@ -177,8 +177,8 @@ impl JobArgs {
 /// Runs `synod job`.
 pub fn run(args: JobArgs) -> Outcome {
     let failed = match &args.command {
-        JobCommand::Enter { run_as, entrances, command } => {
-            Some(shim::exec_task(entrances, run_as.as_deref(), command))
+        JobCommand::Enter { run_as, cgroup_files, command } => {
+            Some(shim::exec_task(cgroup_files, run_as.as_deref(), command))
         }
         JobCommand::Contain { image, bundle, command } => {
             Some(synod_jobs_containers::exec_in_rootfs(image, bundle, command))
@@ -208,7 +208,7 @@ impl JobArgs {
         }
         let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
         match self.command {
-            JobCommand::Run { what: spec, detach, anyway: force } => {
+            JobCommand::Run { spec, detach, anyway: force } => {
                 let job = submit(&connect, &jobs, *spec, force).await?;
                 if detach {
                     show::print_submitted(&connect, &job.name);

@@ -27,7 +27,7 @@ pub(super) fn list(connect: &ConnectArgs, view: &JobSnapshot) {
             println!("{node}");
             continue;
         }
-        let drained = if is_drained { "to be empty  " } else { "" };
+        let drained = if is_drained { "draining  " } else { "" };
         rows.push([
             name.clone(),
             format_state(&status, now_ms),
@@ -127,7 +127,7 @@ fn node_json(name: &str, offer: &NodeOffer, left: Option<&NodeCapacity>) -> Valu
 pub(super) fn print_queues(connect: &ConnectArgs, view: &JobSnapshot) {
     let left = free_capacity(&view.cluster_state(now_ms()));
     if left.queues.is_empty() && !connect.is_json() {
-        println!("no queue has anything; `synod job run --queue NAME` names one");
+        println!("no queue is in use; `synod job run --queue NAME` names one");
     }
     let percent = |milli: u32| format!("{} %", f64::from(milli) / 10.0);
     let mut rows = Vec::new();
@@ -155,7 +155,7 @@ pub(super) fn print_queues(connect: &ConnectArgs, view: &JobSnapshot) {
 pub(super) fn print_licences(connect: &ConnectArgs, view: &JobSnapshot) {
     let left = free_capacity(&view.cluster_state(now_ms())).licences;
     if view.licences.is_empty() && !connect.is_json() {
-        println!("the cluster has no licences; `synod job licence NAME COUNT` gives it some");
+        println!("the cluster has no licences; `synod job licence NAME COUNT` adds some");
     }
     for ((name, licences), free) in view.licences.iter().zip(left) {
         match connect.is_json() {

@@ -20,14 +20,14 @@ pub(super) fn parse_count(text: &str) -> Outcome<InstanceCount> {
         }
         None => number(text).map(InstanceCount::Fixed),
     };
-    read.map_err(|_| format!("{text:?} is no number, and not MIN..MAX such as 2..10"))
+    read.map_err(|_| format!("{text:?} is not a number or a range MIN..MAX such as 2..10"))
 }
 
 /// Parses a latency into milliseconds.
 pub(super) fn parse_latency(text: &str) -> Outcome<u32> {
     let time = humantime::parse_duration(text).ok();
     let ms = time.and_then(|time| u32::try_from(time.as_nanos().div_ceil(1_000_000)).ok());
-    ms.ok_or_else(|| format!("{text:?} is no latency such as 200ms or 2s"))
+    ms.ok_or_else(|| format!("{text:?} is not a latency such as 200ms or 2s"))
 }
 
 /// The autoscaling targets given on the command line.
@@ -55,7 +55,7 @@ pub(super) fn apply_scaling(
             || targets.metric.is_some() =>
         {
             return Err(
-                "--requests, --latency and --query count when the size follows them: say --count MIN..MAX, too"
+                "--requests, --latency and --query apply only to autoscaling: add --count MIN..MAX"
                     .into(),
             );
         }

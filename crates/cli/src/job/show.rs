@@ -31,7 +31,7 @@ pub(super) fn printable_lines(text: &str, by: &str) -> String {
 pub(super) fn unplaceable_message(job: &Job, reason: &Explanation) -> String {
     let tasks = if job.gang { format!("{} tasks that need", job.count) } else { "it needs".into() };
     format!(
-        "no node can run job {:?}: {tasks} {}\n{}\nnothing was submitted; --anyway has it wait for \
+        "no node can run job {:?}: {tasks} {}\n{}\nnothing was submitted; --anyway waits for \
          a node that can",
         job.name,
         job.resources(),
@@ -86,7 +86,7 @@ pub(super) fn print_plan(connect: &ConnectArgs, view: &JobSnapshot, job: &Job) {
         return;
     }
     for (task, node) in forecast.placements.iter().take(TASKS_SHOWN as usize) {
-        line!("{}/{task} would begin now at {}", job.name, display_inline(node.as_bytes()));
+        line!("{}/{task} would start now at {}", job.name, display_inline(node.as_bytes()));
     }
     for (victim, task, node) in &forecast.victims {
         line!("{victim}/{task} at {} would make room", display_inline(node.as_bytes()));
@@ -146,10 +146,10 @@ fn print_versions(
     let before = before.as_ref().filter(|_| *open);
     match before {
         Some(before) => line!(
-            "  version {version} is to take the place of version {}, unless you say `synod job revert {name}`",
+            "  version {version} is replacing version {}; `synod job revert {name}` cancels that",
             before.number
         ),
-        None if *open => line!("  version {version} begins"),
+        None if *open => line!("  version {version} is starting"),
         None => line!("  version {version}"),
     }
     let earlier: Vec<String> = past.iter().map(|version| version.number.to_string()).collect();
@@ -158,7 +158,7 @@ fn print_versions(
     }
     if let Some(failed) = failed {
         line!(
-            "  version {} was given up: {}",
+            "  version {} was rolled back: {}",
             failed.version,
             display_inline(failed.why.as_bytes())
         );
@@ -182,23 +182,23 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
     if let Some(ScalingPolicy { min, max, requests, latency_ms, metric }) = &job.job.scaling {
         let open = match view.in_flight(name) {
             Some(open) => format!("{} are open", open.round()),
-            None => "no balancer tells of any, so it does not shrink".into(),
+            None => "no balancer reports any, so it does not scale down".into(),
         };
         line!("  {min} to {max} instances, each for {requests} open requests: {open}");
         if let Some(target) = latency_ms {
             let is = match view.latency(name).filter(|seen| seen.per_s > 0.0) {
-                Some(seen) => format!("they take {} ms", seen.p95_ms.round()),
-                None => "there are too few to say".into(),
+                Some(seen) => format!("now {} ms", seen.p95_ms.round()),
+                None => "too few requests to measure".into(),
             };
-            line!("  95 of 100 answers are to take {target} ms at most: {is}");
+            line!("  target for the 95th percentile of latency: {target} ms: {is}");
         }
         if let Some(CustomMetric { query, target }) = metric {
             let gives = match view.query_results.get(name) {
                 Some(value) => format!("gives {value}"),
-                None => "gives no number, so it does not shrink".into(),
+                None => "returns no value, so it does not scale down".into(),
             };
             line!(
-                "  each is also for {target} of {}, which {gives}",
+                "  also one instance per {target} of {}, which {gives}",
                 display_inline(query.as_bytes())
             );
         }
@@ -228,7 +228,7 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
         }
         let stderr = view.stderr_tail(name, number);
         if !stderr.is_empty() {
-            println!("    its last words:\n{}", printable_lines(stderr, "      "));
+            println!("    end of its stderr:\n{}", printable_lines(stderr, "      "));
         }
     }
     if job.job.count > TASKS_SHOWN {

@@ -211,7 +211,7 @@ pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
     let duration = humantime::parse_duration(text).ok().filter(|d| d.as_secs() > 0);
     duration
         .map(|d| d.as_secs())
-        .ok_or_else(|| format!("{text:?} is no duration such as 90s or 2h"))
+        .ok_or_else(|| format!("{text:?} is not a duration such as 90s or 2h"))
 }
 
 fn parse_constraint(text: &str) -> Result<JobConstraint, String> {
@@ -227,7 +227,7 @@ pub(super) fn strategy(text: &str) -> Result<Strategy, String> {
     match text {
         "dense" => Ok(Strategy::Dense),
         "fast" => Ok(Strategy::Fast),
-        _ => Err(format!("{text:?}: dense and fast are known")),
+        _ => Err(format!("{text:?}: expected dense or fast")),
     }
 }
 

@@ -53,15 +53,15 @@ impl ScalingPolicy {
         let ScalingPolicy { min, max, requests, latency_ms, metric } = self;
         if *min == 0 || min > max || *max > TASKS_MAX {
             return Err(format!(
-                "scaling from {min} to {max} instances: say 1 to {TASKS_MAX}, the smaller number first"
+                "scaling from {min} to {max} instances: use 1 to {TASKS_MAX}, the smaller number first"
             ));
         }
         metric.as_ref().map_or(Ok(()), CustomMetric::validate)?;
         if *latency_ms == Some(0) {
-            return Err("scaling: a latency is 1 ms at least".into());
+            return Err("scaling: the latency target must be at least 1 ms".into());
         }
         match requests {
-            0 => Err("scaling: an instance has at least one request".into()),
+            0 => Err("scaling: the target must be at least one request per instance".into()),
             _ => Ok(()),
         }
     }

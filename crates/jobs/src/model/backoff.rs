@@ -50,8 +50,8 @@ impl RestartBackoff {
     ) -> RestartBackoff {
         let same =
             |previous: &&RestartBackoff| ran_ms < RESET_AFTER_MS && previous.version == version;
-        let in_a_row = previous.filter(same).map_or(0, |previous| previous.exits);
-        let exits = in_a_row.saturating_add(1);
+        let consecutive = previous.filter(same).map_or(0, |previous| previous.exits);
+        let exits = consecutive.saturating_add(1);
         RestartBackoff {
             version,
             exits,
@@ -82,8 +82,8 @@ mod tests {
         }
         assert_eq!(pauses[..10], [0, 1, 2, 4, 8, 16, 32, 60, 60, 60]);
         assert!(pauses[10..].iter().all(|pause| *pause == 60), "it never gives up");
-        let well = RestartBackoff::after_run(again.as_ref(), 1, RESET_AFTER_MS, 1_000);
-        assert_eq!((well.exits, well.remaining_ms(1_000)), (1, 0));
+        let reset = RestartBackoff::after_run(again.as_ref(), 1, RESET_AFTER_MS, 1_000);
+        assert_eq!((reset.exits, reset.remaining_ms(1_000)), (1, 0));
         // A new version does not inherit the backoff.
         assert_eq!(RestartBackoff::after_run(again.as_ref(), 2, 5, 1_000).exits, 1);
     }

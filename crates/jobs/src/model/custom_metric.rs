@@ -17,11 +17,11 @@ pub struct CustomMetric {
 impl CustomMetric {
     pub(crate) fn validate(&self) -> Result<(), String> {
         if self.query.trim().is_empty() || self.query.len() > QUERY_MAX {
-            return Err(format!("scaling: a query has 1 to {QUERY_MAX} characters"));
+            return Err(format!("scaling: the query must have 1 to {QUERY_MAX} characters"));
         }
         match self.target.is_finite() && self.target > 0.0 {
             true => Ok(()),
-            false => Err("scaling: the target of a query is more than 0".into()),
+            false => Err("scaling: the target of a query must be more than 0".into()),
         }
     }
 }

@@ -191,11 +191,11 @@ impl fmt::Display for ScalingSignal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ScalingSignal::Requests { open, each } => {
-                write!(f, "{open} requests are open, and an instance is to have {each}")
+                write!(f, "{open} requests are open, and the target is {each} per instance")
             }
             ScalingSignal::Query(count) => write!(f, "its query asks for {count}"),
             ScalingSignal::Latency { ms, target_ms } => {
-                write!(f, "its latency is {ms} ms, and may be {target_ms} ms")
+                write!(f, "its latency is {ms} ms, and the target is {target_ms} ms")
             }
         }
     }
@@ -261,27 +261,27 @@ impl fmt::Display for JobEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             JobEvent::Placed { job, task, node, extras, near } => {
-                write!(f, "{job}/{task} gets a place at {node}{}: ", format_extras(extras))?;
+                write!(f, "{job}/{task} is placed on {node}{}: ", format_extras(extras))?;
                 if near.contains(node) {
                     return write!(f, "it has the task's data");
                 }
-                write!(f, "the first in the order with room")?;
+                write!(f, "the first ranked node with room")?;
                 if near.is_empty() {
                     return Ok(());
                 }
-                write!(f, "; its data are at {}, where it cannot begin now", near.join(", "))
+                write!(f, "; its data is on {}, where it cannot start now", near.join(", "))
             }
             JobEvent::Reserved { owner, node, extras } => {
                 let with = format_extras(extras);
                 write!(
                     f,
-                    "{owner:?} gets resources of {node}{with}: the first in the order with room"
+                    "{owner:?} gets resources of {node}{with}: the first ranked node with room"
                 )
             }
             JobEvent::Released { owner, node } => {
                 write!(
                     f,
-                    "{owner:?} has no resources of {node} any more: it has let go, or its session is over"
+                    "{owner:?} no longer holds resources of {node}: it released them, or its session ended"
                 )
             }
             JobEvent::Lost { job, task, node, rescheduled } => {
@@ -289,53 +289,53 @@ impl fmt::Display for JobEvent {
                 write!(f, "{job}/{task} was lost with the session of {node}: {next}")
             }
             JobEvent::StopRequested { job, task, node, why: StopReason::Stopped } => {
-                write!(f, "{job}/{task} at {node} is to end: its job was stopped")
+                write!(f, "{job}/{task} at {node} is stopping: its job was stopped")
             }
             JobEvent::StopRequested { job, task, node, why: StopReason::Preempted { by } }
                 if by == DRAIN_PREEMPTOR =>
             {
-                write!(f, "{job}/{task} at {node} is to end: its node is to be empty at once")
+                write!(f, "{job}/{task} at {node} is stopping: its node is drained with --now")
             }
             JobEvent::StopRequested { job, task, node, why: StopReason::Preempted { by } } => {
-                write!(f, "{job}/{task} at {node} is to end: {by} is more important")
+                write!(f, "{job}/{task} at {node} is stopping: preempted by {by}")
             }
             JobEvent::Pruned { job } => {
-                write!(f, "job {job} is forgotten: it has ended, and there are too many")
+                write!(f, "job {job} is pruned: it has ended, and there are too many finished jobs")
             }
             JobEvent::Replaced { job, task, node, version } => {
-                write!(f, "{job}/{task} at {node} is to end: version {version} takes its place")
+                write!(f, "{job}/{task} at {node} is stopping: version {version} replaces it")
             }
             JobEvent::Moved { job, task, node } => {
                 write!(
                     f,
-                    "{job}/{task} at {node} is to end: its node is to be empty, and others serve"
+                    "{job}/{task} at {node} is stopping: its node is drained, and other instances serve"
                 )
             }
             JobEvent::Scaled { job, from, to, by } => {
-                write!(f, "{job} is to have {to} instances, not {from}: {by}")
+                write!(f, "{job} scales from {from} to {to} instances: {by}")
             }
             JobEvent::ScaleUpIneffective { job, count } => {
-                write!(f, "{job} is no faster with {count} instances: look at what it waits for")
+                write!(f, "{job} is no faster with {count} instances: check its dependencies")
             }
             JobEvent::Surplus { job, task, node } => {
-                write!(f, "{job}/{task} at {node} is to end: there are enough others")
+                write!(f, "{job}/{task} at {node} is stopping: the service has enough other instances")
             }
             JobEvent::Updated { job, version } => {
-                write!(f, "all instances of {job} are well with version {version}")
+                write!(f, "all instances of {job} are healthy with version {version}")
             }
             JobEvent::RollingBack { job, to, failed } => {
                 let (version, why) = (failed.version, failed.describe(job));
                 write!(
                     f,
-                    "version {to} of {job} returns, since version {version} is a bad one: {why}"
+                    "rolling {job} back to version {to}, because version {version} failed: {why}"
                 )
             }
             JobEvent::Started { job, task, node } => write!(f, "{job}/{task} begins at {node}"),
             JobEvent::Adopted { job, task, node } => {
-                write!(f, "{job}/{task} goes on at {node}: the node is back in time")
+                write!(f, "{job}/{task} goes on at {node}: the node reconnected in time")
             }
             JobEvent::Orphaned { job, task, node } => {
-                write!(f, "{job}/{task} at {node} is to end: the node was away for too long")
+                write!(f, "{job}/{task} at {node} is stopping: the node was disconnected for too long")
             }
             JobEvent::Ended { job, task, node, end } => write!(f, "{job}/{task} at {node}: {end}"),
         }

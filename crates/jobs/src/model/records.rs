@@ -122,9 +122,9 @@ impl ExtraAllocation {
     /// Adds cores and memory, and converts to the scheduler's type.
     pub(crate) fn to_allocation(&self, cores: u64, memory: u64) -> Allocation {
         let ExtraAllocation { disk, bandwidth, gpus, ports, licences, .. } = self;
-        let in_all = gpus.iter().map(|part| u64::from(part.milli)).sum();
+        let total = gpus.iter().map(|part| u64::from(part.milli)).sum();
         Allocation {
-            amounts: Resources { cores, memory, disk: *disk, bandwidth: *bandwidth, gpus: in_all },
+            amounts: Resources { cores, memory, disk: *disk, bandwidth: *bandwidth, gpus: total },
             gpus: gpus.clone(),
             ports: ports.clone(),
             licences: licences.clone(),
@@ -229,13 +229,13 @@ impl fmt::Display for RunEnd {
                 let limit = synod_jobs_placement::format_bytes(*limit);
                 write!(f, "out of memory: it may use {limit} (--memory)")
             }
-            RunEnd::TimedOut { limit_s } => write!(f, "run time over: {limit_s} s (--run-time)"),
+            RunEnd::TimedOut { limit_s } => write!(f, "run time limit reached: {limit_s} s (--run-time)"),
             RunEnd::Stopped => write!(f, "stopped"),
             RunEnd::Preempted { by } if by == DRAIN_PREEMPTOR => {
-                write!(f, "its node is to be empty")
+                write!(f, "its node was drained")
             }
             RunEnd::Preempted { by } => match by.split_once(VERSION_SEPARATOR) {
-                Some((_, version)) => write!(f, "version {version} took its place"),
+                Some((_, version)) => write!(f, "version {version} replaced it"),
                 None => write!(f, "made room for job {by}"),
             },
             RunEnd::NodeLost => write!(f, "its node was lost"),
@@ -284,7 +284,7 @@ impl Attempt {
 impl fmt::Display for Attempt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.paused {
-            true => write!(f, "its node stood still"),
+            true => write!(f, "its node stalled"),
             false => write!(f, "{}", self.end),
         }
     }

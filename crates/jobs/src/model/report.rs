@@ -236,12 +236,12 @@ impl JobSnapshot {
         let asks =
             self.reservation_requests.iter().filter(|(id, _)| !self.reservations.contains_key(*id));
         let since_ms = jobs.chain(asks.map(|(_, stored)| stored.record.asked_ms)).min();
-        let mut hopeless: Vec<_> =
+        let mut unplaceable: Vec<_> =
             unschedulable(&state).iter().map(|at| &state.pending[*at]).collect();
         let is_service =
             |name: &str| self.jobs.get(name).is_some_and(|stored| stored.record.job.is_service);
-        hopeless.sort_by_key(|request| !is_service(&request.job));
-        let names: BTreeSet<&str> = hopeless.iter().map(|request| &*request.job).collect();
+        unplaceable.sort_by_key(|request| !is_service(&request.job));
+        let names: BTreeSet<&str> = unplaceable.iter().map(|request| &*request.job).collect();
         let blocked = state.pending.iter().filter(|request| names.contains(&*request.job));
         let lacks = |request: &&synod_jobs_placement::PlacementRequest| {
             let why = explain(&state, request)
@@ -256,7 +256,7 @@ impl JobSnapshot {
             crashing: self.crashing_services(now_ms),
             failing: self.failing_instances(),
             services: self.service_statuses(),
-            unschedulable: hopeless.iter().take(UNSCHEDULABLE_MAX).map(lacks).collect(),
+            unschedulable: unplaceable.iter().take(UNSCHEDULABLE_MAX).map(lacks).collect(),
             unschedulable_tasks: blocked.map(|request| request.tasks.len()).sum(),
             total,
             free,

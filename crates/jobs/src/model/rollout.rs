@@ -169,7 +169,7 @@ impl JobRecord {
         let name = &self.job.name;
         let before = before.as_ref().filter(|_| *open);
         if before.is_some_and(|before| to.is_none_or(|to| to == before.number)) {
-            let why = "it was taken back".into();
+            let why = "it was reverted".into();
             let failed = RolloutFailure { version: *version, why, ..RolloutFailure::default() };
             return self
                 .rolled_back(failed)
@@ -180,7 +180,7 @@ impl JobRecord {
         let Some(found) = found else {
             let stored: Vec<String> = stored().map(|version| version.number.to_string()).collect();
             return Err(match stored.is_empty() {
-                true => format!("{name} has run nothing else that was well"),
+                true => format!("{name} has no other version that was healthy"),
                 false => format!("{name} can go back to versions {} only", stored.join(", ")),
             });
         };

@@ -155,7 +155,7 @@ mod tests {
         let record = record.expect("a record");
         // Stalls never count as node losses, however many there are.
         assert_eq!((&record.state, record.lost), (&TaskState::Waiting, 0));
-        assert_eq!(record.attempts.last().expect("a run").to_string(), "its node stood still");
+        assert_eq!(record.attempts.last().expect("a run").to_string(), "its node stalled");
     }
 
     #[test]

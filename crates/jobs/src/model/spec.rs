@@ -232,11 +232,11 @@ impl Job {
         let variables = variables.flat_map(|(name, value)| [name, value]);
         let strings = || self.command.iter().chain(variables.clone());
         if strings().any(|word| word.contains('\0')) {
-            return Err(format!("job {:?}: no program can be given a zero byte", self.name));
+            return Err(format!("job {:?}: the command and environment must not contain a zero byte", self.name));
         }
         let mut names = self.env.keys().chain(self.env_from.keys());
         if let Some(name) = names.find(|name| name.is_empty() || name.contains('=')) {
-            return Err(format!("env: {name:?} is no name of a variable"));
+            return Err(format!("env: {name:?} is not a valid variable name"));
         }
         let bytes: usize = strings().map(String::len).sum();
         if bytes > COMMAND_BYTES_MAX {
@@ -247,7 +247,7 @@ impl Job {
             ));
         }
         let max_tasks = if self.gang { GANG_MAX } else { TASKS_MAX };
-        let together = if self.gang { " that begin together" } else { "" };
+        let together = if self.gang { " that start together" } else { "" };
         if self.count == 0 || self.count > max_tasks {
             return Err(format!(
                 "count {}: a job has 1 to {max_tasks} tasks{together}",
@@ -255,20 +255,20 @@ impl Job {
             ));
         }
         if self.cores_milli == 0 || self.memory == 0 {
-            return Err("cores and memory: a task needs more than none".into());
+            return Err("cores and memory must be more than 0".into());
         }
         if let Some(max) = self.memory_max.filter(|max| *max < self.memory) {
             return Err(format!("memory_max ({max}) is less than memory ({})", self.memory));
         }
         if self.priority > 100 {
-            return Err(format!("priority {}: it is 0 to 100", self.priority));
+            return Err(format!("priority {}: must be 0 to 100", self.priority));
         }
         if self.run_s == Some(0) {
             return Err("a task cannot run for 0 s".into());
         }
         if self.is_service && (self.gang || self.run_s.is_some()) {
             return Err(format!(
-                "job {:?} is a service: its tasks begin one by one, and have no run time",
+                "job {:?} is a service: it cannot use --together or --run-time",
                 self.name
             ));
         }
@@ -276,7 +276,7 @@ impl Job {
             let plain = path.starts_with('/') && path.chars().all(|c| c.is_ascii_graphic());
             if !plain || path.len() > CHECK_PATH_MAX {
                 return Err(format!(
-                    "check path {path:?}: it begins with / and has at most {CHECK_PATH_MAX} plain characters"
+                    "check path {path:?}: must start with / and have at most {CHECK_PATH_MAX} printable ASCII characters"
                 ));
             }
             if !self.is_service || self.extras.ports.is_empty() {
@@ -286,7 +286,7 @@ impl Job {
         if let Some(scaling) = &self.scaling {
             scaling.validate()?;
             if !self.is_service || self.extras.ports.is_empty() {
-                return Err("only a service with a port can follow its load".into());
+                return Err("only a service with a port can autoscale".into());
             }
         }
         for (index, port) in self.extras.ports.iter().enumerate() {
@@ -386,7 +386,7 @@ mod tests {
     fn validation_names_the_invalid_field() {
         let good = Job { name: "a".into(), command: vec!["true".into()], ..Job::default() };
         assert_eq!(good.validate(), Ok(()));
-        type Spoil = fn(&mut Job);
+        type Mutation = fn(&mut Job);
         let port = |name: &str, number| Port { name: name.into(), number };
         for (other, wanted) in [("db", "port 80 is asked for twice"), ("WEB", "has this name")] {
             let ports = vec![port("web", Some(80)), port(other, Some(80))];
@@ -394,7 +394,7 @@ mod tests {
             let why = Job { extras, ..good.clone() }.validate().expect_err("two alike");
             assert!(why.contains(wanted), "{why}");
         }
-        let bad: [(&str, Spoil); 14] = [
+        let bad: [(&str, Mutation); 14] = [
             ("name", |job| job.name = "a/b".into()),
             ("name", |job| job.name = "..".into()),
             ("queue", |job| job.queue = String::new()),
@@ -402,7 +402,7 @@ mod tests {
             ("zero byte", |job| job.command.push("\0".into())),
             ("variable", |job| drop(job.env.insert("A=B".into(), String::new()))),
             ("262145 bytes", |job| job.command = vec!["x".repeat((256 << 10) + 1)]),
-            ("40 tasks that begin together", |job| (job.count, job.gang) = (41, true)),
+            ("40 tasks that start together", |job| (job.count, job.gang) = (41, true)),
             ("priority", |job| job.priority = 101),
             ("memory_max", |job| job.memory_max = Some(1)),
             ("1 to 64", |job| {
@@ -414,9 +414,9 @@ mod tests {
             ("licence \"a b\"", |job| job.extras.licences = [("a b".into(), 1)].into()),
             ("needs one", |job| job.extras.licences = [("a".into(), 0)].into()),
         ];
-        for (wanted, spoil) in bad {
+        for (wanted, mutate) in bad {
             let mut job = good.clone();
-            spoil(&mut job);
+            mutate(&mut job);
             let why = job.validate().expect_err(wanted);
             assert!(why.contains(wanted), "{why}");
         }

@@ -5,7 +5,7 @@ pub fn parse_cores(text: &str) -> Result<u64, String> {
     let cores: Option<f64> = text.parse().ok().filter(|c| (0.001..=1e9).contains(c));
     cores
         .map(|cores| (cores * 1_000.0).round() as u64)
-        .ok_or_else(|| format!("{text:?} is no number of cores such as 2 or 0.5"))
+        .ok_or_else(|| format!("{text:?} is not a number of cores such as 2 or 0.5"))
 }
 
 /// Parses an integer with an optional unit suffix.
@@ -28,7 +28,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
         ("T", 1 << 40),
     ];
     parse_with_unit(text, &units)
-        .ok_or_else(|| format!("{text:?} is no amount of memory such as 300MiB or 2GiB"))
+        .ok_or_else(|| format!("{text:?} is not an amount of memory such as 300MiB or 2GiB"))
 }
 
 /// Parses a bandwidth into bits per second.
@@ -36,7 +36,7 @@ pub fn parse_bandwidth(text: &str) -> Result<u64, String> {
     let units = [("Gbit", 1_000_000_000), ("Mbit", 1_000_000), ("kbit", 1_000)];
     parse_with_unit(text, &units)
         .filter(|bits| *bits > 0)
-        .ok_or_else(|| format!("{text:?} is no bandwidth such as 100Mbit or 1Gbit (a second)"))
+        .ok_or_else(|| format!("{text:?} is not a bandwidth such as 100Mbit or 1Gbit (per second)"))
 }
 
 /// Parses a fraction into thousandths.
@@ -44,7 +44,7 @@ pub fn parse_share(text: &str) -> Result<u32, String> {
     let share: Option<f64> = text.parse().ok().filter(|share| (0.001..=1.0).contains(share));
     share
         .map(|share| (share * 1_000.0).round() as u32)
-        .ok_or_else(|| format!("{text:?} is no share from 0.001 to 1"))
+        .ok_or_else(|| format!("{text:?} is not a share from 0.001 to 1"))
 }
 
 #[cfg(test)]

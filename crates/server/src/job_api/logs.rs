@@ -70,7 +70,7 @@ async fn task_logs(access: &Access, task: u32, at: &str, query: String) -> Value
         }
         _ => {
             let node = address_of(at);
-            json!({"task": task, "error": format!("{node} does not show it; try `synod job logs`")})
+            json!({"task": task, "error": format!("{node} did not return the output; try `synod job logs`")})
         }
     }
 }

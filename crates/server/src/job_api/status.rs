@@ -33,24 +33,24 @@ const UNSCHEDULABLE_S: u64 = 15;
 pub const METRICS: &[Family] = &[
     gauge("synod_job_nodes", "On a leader: nodes that take jobs."),
     gauge("synod_job_node_states", "On a leader: known job nodes, by state."),
-    gauge("synod_job_placed", "On a leader: whether a node places jobs."),
+    gauge("synod_job_placed", "On a leader: whether a scheduler is active."),
     gauge("synod_job_tasks", "On a leader: tasks of jobs, by whether they run or wait."),
-    gauge("synod_job_waits_seconds", "On a leader: how long the first of those that wait does so."),
-    gauge("synod_job_hopeless_tasks", "On a leader: tasks that wait for what no node has."),
+    gauge("synod_job_waits_seconds", "On a leader: how long the oldest pending task has waited."),
+    gauge("synod_job_hopeless_tasks", "On a leader: pending tasks that no node can run."),
     gauge(
         "synod_job_capacity",
         "On a leader: what nodes offer to jobs: cores, GPUs, bytes, bits a second.",
     ),
-    gauge("synod_job_free", "On a leader: what of that no task has."),
+    gauge("synod_job_free", "On a leader: the part of that capacity that is not allocated."),
     gauge(
         "synod_service_instances",
-        "On a leader: instances of a program that stays up: how many it is to have, and are well.",
+        "On a leader: desired and healthy instances of each service.",
     ),
     gauge(
         "synod_service_open_requests",
-        "On a leader: requests that balancers have open there, a mean of 30 s.",
+        "On a leader: in-flight requests of each service at the balancers, averaged over 30 s.",
     ),
-    gauge("synod_job_queue_share", "On a leader: what a queue has of the cluster, 0 to 1."),
+    gauge("synod_job_queue_share", "On a leader: each queue's share of the cluster, 0 to 1."),
 ];
 
 /// The result of the last scan.

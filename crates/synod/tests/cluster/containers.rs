@@ -202,7 +202,7 @@ fn image_runs_as_service_and_is_updated() {
     refused(&["deploy", "shop", "--image", "docker.io/library/nginx"], "another registry");
     web("1");
     let printed = run_ok(&["deploy", "shop", "--image", "shop:1", "--count", "3"]);
-    assert_eq!(printed, "shop: 3 instances are well, at n0, n1, n2\n");
+    assert_eq!(printed, "shop: 3 instances are healthy, at n0, n1, n2\n");
     let answers = || -> Vec<String> {
         let listed = text(&run(&at, &["service", "list", "shop", "--output", "json"]).stdout);
         let ports = listed.split("\"address\"").skip(1).filter_map(|rest| rest.split('"').nth(1));
@@ -261,7 +261,7 @@ fn container_job_has_resource_limits_and_private_files() {
         job(&["--memory", "64MiB"], "busybox dd if=/dev/zero of=/dev/null bs=200M count=1");
     assert!(err.contains("out of memory"), "{err}");
     let (_, _, err) = job(&["--run-time", "1s"], "busybox sleep 60");
-    assert!(err.contains("run time over"), "{err}");
+    assert!(err.contains("run time limit reached"), "{err}");
     until("nothing to be left", || left(&cluster).is_empty());
 
     // Killing the node also stops its container.

@@ -87,7 +87,7 @@ fn rolling_update_under_load_drops_no_requests() {
     let (mut cluster, front, _proxy) = served();
     let at = cluster.endpoints();
     let printed = assert_success(&deploy(&at, "v1", &["--count", "3"]));
-    assert_eq!(printed, "web: 3 instances are well, at n0, n1, n2\n");
+    assert_eq!(printed, "web: 3 instances are healthy, at n0, n1, n2\n");
     let get = || try_http(&front, "GET", "/web/", "", b"").map_or(String::new(), |got| got.1);
     // Collects the responses of all instances, without their PIDs.
     let seen = || -> BTreeSet<String> {
@@ -124,7 +124,7 @@ fn rolling_update_under_load_drops_no_requests() {
         let why = text(&bad.stderr);
         assert_eq!(bad.status.code(), Some(1), "{why}");
         assert!(why.contains("failed with exit code 7") && why.contains("no database"), "{why}");
-        assert!(why.contains("what ran before goes on (version 2)"), "{why}");
+        assert!(why.contains("the previous version keeps running (version 2)"), "{why}");
         assert_eq!(lost, Vec::<String>::new(), "of {}", answered.load(SeqCst));
         assert!(answered.load(SeqCst) > 200, "{answered:?}");
     });
@@ -145,7 +145,7 @@ fn rolling_update_under_load_drops_no_requests() {
 
     assert_eq!(
         assert_success(&run(&at, &["job", "scale", "web", "1"])),
-        "web: 1 instance is well, at n0\n"
+        "web: 1 instance is healthy, at n0\n"
     );
     let begun = get();
     assert_success(&run(&at, &["job", "restart", "web"]));
@@ -255,7 +255,7 @@ job "shop" {{
     let greeting = ["file", "set", "shop/greeting", "hello", "--parents"];
     assert_success(&run(&at, &greeting));
     let printed = assert_success(&run(&at, &["deploy", &file]));
-    assert!(printed.starts_with("shop: 2 instances are well"), "{printed}");
+    assert!(printed.starts_with("shop: 2 instances are healthy"), "{printed}");
     let get = || {
         // The test client always sends the host name that the job file routes.
         try_http(&front, "GET", "/", "", b"").map_or(String::new(), |got| got.1)
@@ -309,14 +309,14 @@ fn errors_trigger_rollback_and_latency_triggers_scaling() {
         assert!(why.contains("requests to it failed, and 0 of"), "{why}");
         let reported = explained();
         assert!(
-            reported.contains("version 2 was given up") && reported.contains("to version 1"),
+            reported.contains("version 2 was rolled back") && reported.contains("to version 1"),
             "{reported}"
         );
         until("the same process", || (0..4).all(|_| get() == before));
 
         let sized = ["deploy", "web", "--count", "1..2", "--latency", "100ms"];
         assert_success(&run(&at, &sized));
-        until("its latency", || explained().contains("100 ms at most: they take"));
+        until("its latency", || explained().contains("latency: 100 ms: now"));
         let logs = || (0..3).map(|node| cluster.log(node)).collect::<String>();
         until("it grows", || logs().contains("2 instances, not 1: its latency is"));
         until("the second instance", || get() != before && get().starts_with("serial "));
@@ -536,7 +536,7 @@ fn tasks_survive_worker_upgrade_and_restart() {
     until("its place is lost", || grants().is_empty());
     assert!(runs(&second));
     let worker = start();
-    until("its end", || !runs(&second) && reported().contains("was away for too long"));
+    until("its end", || !runs(&second) && reported().contains("disconnected for too long"));
     let third = next_process(&front, "web", &second);
 
     // Without the worker's data directory, no worker could adopt the task.

@@ -72,7 +72,7 @@ fn until_nodes_offer(cluster: &Cluster, count: usize) {
                 cluster,
                 &["plan", "--where", &there, "--cores", "0.001", "--command", "true"],
             );
-            plan.contains("would begin now")
+            plan.contains("would start now")
         });
         if offers.count() == count {
             return;
@@ -130,13 +130,13 @@ fn job_runs_and_oversized_job_reports_missing_resources() {
         ("kill -KILL $$", 137, "ended by signal 9"),
         // The task gets SIGTERM first.
         ("trap 'echo so be it >&2; exit' TERM; while :; do sleep 0.1; done", 1, "so be it"),
-        ("echo why >&2; sleep 60 & sleep 60", 1, "run time over: 3 s"),
+        ("echo why >&2; sleep 60 & sleep 60", 1, "run time limit reached: 3 s"),
     ];
     // If the machine supports resource limits, also check an out-of-memory kill.
     let limited = done(&cluster, &["plan", "--where", "limits!=none", "--command", "true"]);
     let greedy = "python3 -c 'bytearray(200 << 20)'; exit $?";
     let greedy = (greedy, 1, "out of memory: it may use 100 MiB");
-    let greedy = limited.contains("would begin now").then_some(greedy);
+    let greedy = limited.contains("would start now").then_some(greedy);
     for (script, code, words) in greedy.into_iter().chain(ends) {
         let endpoints = cluster.endpoints();
         let run = std::process::Command::new(env!("CARGO_BIN_EXE_synod"))

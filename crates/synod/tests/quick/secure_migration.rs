@@ -208,7 +208,7 @@ fn a_worker_prints_by_tls(dir: &Path, endpoints: &str, how: &[&str]) {
     let web = [&["web", "--cores", "0.001"], &web[..], &[&port]].concat();
     let served = Command::new(synod()).current_dir(dir).arg("deploy").args(how).args(web).output();
     worker.kill().and_then(|()| worker.wait()).expect("it ran");
-    let wanted = [(done, "hello\n"), (served, "web: 1 instance is well, at w1\n")];
+    let wanted = [(done, "hello\n"), (served, "web: 1 instance is healthy, at w1\n")];
     for (done, wanted) in wanted {
         let done = done.expect("it runs");
         let printed = String::from_utf8_lossy(&done.stdout);

@@ -14,7 +14,7 @@ pub(super) fn parse_constraint(block: &Block) -> Outcome<JobConstraint> {
 pub(super) fn parse_affinity(block: &Block) -> Outcome<Affinity> {
     let (like, weight) = parse_condition(block, "weight")?;
     let weight = weight.map_or(Ok(DEFAULT_WEIGHT), |weight| {
-        weight.parse().map_err(|_| format!("weight = {weight}: a whole number is taken"))
+        weight.parse().map_err(|_| format!("weight = {weight}: a whole number is expected"))
     });
     Ok(Affinity { to: like.into(), weight: weight? })
 }
@@ -42,7 +42,7 @@ pub(super) fn parse_condition(
                 "=" | "==" | "is" => like.equals = true,
                 "!=" | "not" => like.equals = false,
                 other => {
-                    return Err(format!("{name}: operator {other:?}; = and != are known here"));
+                    return Err(format!("{name}: operator {other:?}; expected = or !="));
                 }
             },
             (key, value) if key == extra_field => further = Some(value),

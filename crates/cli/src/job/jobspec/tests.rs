@@ -121,7 +121,7 @@ fn docker_driver_accepts_an_image() {
 fn service_job_rejects_a_run_time() {
     let service = GOOD.replacen("\"batch\"", "\"service\"", 1);
     let (job, _) = parse(&service, false).expect("it is read");
-    assert!(job.is_service && job.validate().is_err_and(|reason| reason.contains("no run time")));
+    assert!(job.is_service && job.validate().is_err_and(|reason| reason.contains("--run-time")));
     let (endless, _) =
         parse(&service.replacen("run_time = \"10m\"", "", 1), false).expect("it is read");
     assert_eq!(endless.validate(), Ok(()));
@@ -182,8 +182,8 @@ job "shop" {
             "\"http\"\n      name = \"x\"\n      provider",
             "registered as \"shop\"",
         ),
-        ("max = 10", "", "at most"),
-        ("\"http\"\n        path", "\"grpc\"\n        path", "http and tcp"),
+        ("max = 10", "", "max is required"),
+        ("\"http\"\n        path", "\"grpc\"\n        path", "http or tcp"),
     ] {
         let bad = parse(&text.replacen(old, new, 1), true).map(|(job, _)| job);
         assert!(bad.as_ref().is_err_and(|e| e.contains(reason)), "{reason}: {bad:?}");
