@@ -37,9 +37,7 @@ pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes
                         ("failures_before_critical", _) => job.check.failures = Some(number(a)?),
                         ("type", kind) if ["http", "tcp"].contains(&&*kind) => {}
                         ("type", kind) => {
-                            return Err(format!(
-                                "check: type = {kind:?}: expected http or tcp"
-                            ));
+                            return Err(format!("check: type = {kind:?}: expected http or tcp"));
                         }
                         _ => notes.ignore_or_reject(inner, "check", &in_check)?,
                     }
@@ -105,7 +103,10 @@ pub(super) fn scaling_metric(
     match (query, target) {
         (Some(query), Some(target)) => Ok(Some(CustomMetric { query, target })),
         (None, None) => Ok(None),
-        _ => Err("a query needs a target (its value per instance), and a target needs a query".into()),
+        _ => {
+            Err("a query needs a target (its value per instance), and a target needs a query"
+                .into())
+        }
     }
 }
 

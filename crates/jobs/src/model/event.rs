@@ -318,7 +318,10 @@ impl fmt::Display for JobEvent {
                 write!(f, "{job} is no faster with {count} instances: check its dependencies")
             }
             JobEvent::Surplus { job, task, node } => {
-                write!(f, "{job}/{task} at {node} is stopping: the service has enough other instances")
+                write!(
+                    f,
+                    "{job}/{task} at {node} is stopping: the service has enough other instances"
+                )
             }
             JobEvent::Updated { job, version } => {
                 write!(f, "all instances of {job} are healthy with version {version}")
@@ -335,7 +338,10 @@ impl fmt::Display for JobEvent {
                 write!(f, "{job}/{task} goes on at {node}: the node reconnected in time")
             }
             JobEvent::Orphaned { job, task, node } => {
-                write!(f, "{job}/{task} at {node} is stopping: the node was disconnected for too long")
+                write!(
+                    f,
+                    "{job}/{task} at {node} is stopping: the node was disconnected for too long"
+                )
             }
             JobEvent::Ended { job, task, node, end } => write!(f, "{job}/{task} at {node}: {end}"),
         }

@@ -229,7 +229,9 @@ impl fmt::Display for RunEnd {
                 let limit = synod_jobs_placement::format_bytes(*limit);
                 write!(f, "out of memory: it may use {limit} (--memory)")
             }
-            RunEnd::TimedOut { limit_s } => write!(f, "run time limit reached: {limit_s} s (--run-time)"),
+            RunEnd::TimedOut { limit_s } => {
+                write!(f, "run time limit reached: {limit_s} s (--run-time)")
+            }
             RunEnd::Stopped => write!(f, "stopped"),
             RunEnd::Preempted { by } if by == DRAIN_PREEMPTOR => {
                 write!(f, "its node was drained")

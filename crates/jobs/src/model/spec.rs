@@ -232,7 +232,10 @@ impl Job {
         let variables = variables.flat_map(|(name, value)| [name, value]);
         let strings = || self.command.iter().chain(variables.clone());
         if strings().any(|word| word.contains('\0')) {
-            return Err(format!("job {:?}: the command and environment must not contain a zero byte", self.name));
+            return Err(format!(
+                "job {:?}: the command and environment must not contain a zero byte",
+                self.name
+            ));
         }
         let mut names = self.env.keys().chain(self.env_from.keys());
         if let Some(name) = names.find(|name| name.is_empty() || name.contains('=')) {

@@ -42,10 +42,7 @@ pub const METRICS: &[Family] = &[
         "On a leader: what nodes offer to jobs: cores, GPUs, bytes, bits a second.",
     ),
     gauge("synod_job_free", "On a leader: the part of that capacity that is not allocated."),
-    gauge(
-        "synod_service_instances",
-        "On a leader: desired and healthy instances of each service.",
-    ),
+    gauge("synod_service_instances", "On a leader: desired and healthy instances of each service."),
     gauge(
         "synod_service_open_requests",
         "On a leader: in-flight requests of each service at the balancers, averaged over 30 s.",
