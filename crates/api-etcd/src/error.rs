@@ -51,7 +51,7 @@ errors_of_services! {
     key_not_provided: InvalidTxn::EmptyKey;
     bad_sort: InvalidTxn::InvalidSortOption;
     key_not_found: StateError::KeyNotFound;
-    given_away: StateError::WrongCell;
+    wrong_cell: StateError::WrongCell;
     no_user: StateError::Users(AuthError::UserNotFound);
     no_role: StateError::Users(AuthError::RoleNotFound);
     request_too_large: Error::TooLarge;
@@ -80,7 +80,7 @@ etcd_errors! {
 /// Returns the error for attaching another cell's key to a lease of the first cell.
 pub(crate) fn lease_of_main(id: i64) -> Status {
     Status::failed_precondition(format!(
-        "synod: lease {id:x} is of cell main and the key of another one: grant one there, with \
-         `synod lease grant --cell NAME` for instance"
+        "synod: lease {id:x} belongs to cell main, but the key is in another cell: grant a lease \
+         in that cell, for example with `synod lease grant --cell NAME`"
     ))
 }

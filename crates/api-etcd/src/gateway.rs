@@ -132,7 +132,7 @@ const ETCD_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 /// Descriptors of all the API's messages and services.
 pub(crate) static DESCRIPTOR_POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     // Compiled into this binary, so a decoding failure would fail every test.
-    DescriptorPool::decode(DESCRIPTORS).expect("the descriptors of this build")
+    DescriptorPool::decode(DESCRIPTORS).expect("the embedded protobuf descriptors are valid")
 });
 
 fn resolve_method(path: &str) -> Option<(&'static str, MethodDescriptor)> {
@@ -184,7 +184,7 @@ pub(crate) async fn handle(
     let encoding = head.headers.get("content-encoding").filter(|how| *how != "identity");
     if let Some(encoding) = encoding {
         let encoding = String::from_utf8_lossy(encoding.as_bytes());
-        let why = format!("a body encoded as {encoding:?} is not read here: send it as it is");
+        let why = format!("unsupported Content-Encoding {encoding:?}: send the body uncompressed");
         return error_response(
             &Status::invalid_argument(why),
             Some(StatusCode::UNSUPPORTED_MEDIA_TYPE),
@@ -279,7 +279,7 @@ async fn call_grpc(
     }
     let mut bytes = BytesMut::from(body.to_bytes());
     let message = take_message(&mut bytes);
-    let message = message.ok_or_else(|| Status::internal("the service answered nothing"))?;
+    let message = message.ok_or_else(|| Status::internal("the service returned no response"))?;
     let (method, size) = (method.clone(), (1, message.len()));
     let text = router.api.keyspace().run_sized(size, move || to_json(&method, message)).await;
     Ok(respond(StatusCode::OK, JSON, text.map_err(error::to_status)??))
@@ -318,14 +318,11 @@ fn parse_request(
 ) -> Result<(BytesMut, RequestTarget), Status> {
     let (mut out, mut subject) = (BytesMut::new(), RequestTarget::default());
     let bad = |e: serde_json::Error| {
-        Status::invalid_argument(match e.is_eof() {
-            true => "the JSON ends too early".into(),
-            false => {
-                let (line, column) = (e.line(), e.column());
-                format!(
-                    "this is no JSON, at line {line} column {column}: an object is expected, in braces"
-                )
-            }
+        Status::invalid_argument(if e.is_eof() {
+            "unexpected end of JSON input".into()
+        } else {
+            let (line, column) = (e.line(), e.column());
+            format!("invalid JSON at line {line} column {column}: expected an object")
         })
     };
     // etcd's gateway ignores unknown fields; Synod's own API rejects them.
@@ -340,7 +337,7 @@ fn parse_request(
         let message = DynamicMessage::deserialize(method.input(), &value);
         let message = message.map_err(|_| {
             let why = describe_mismatch(&method.input(), &value, "");
-            Status::invalid_argument(why.unwrap_or_else(|| "the fields do not fit together".into()))
+            Status::invalid_argument(why.unwrap_or_else(|| "invalid combination of fields".into()))
         })?;
         subject = subject_of(&message);
         put_frame(&mut out, &message);
@@ -362,7 +359,7 @@ fn describe_mismatch(
     path: &str,
 ) -> Option<String> {
     let serde_json::Value::Object(fields) = value else {
-        return Some(format!("{path}: an object is expected, in braces"));
+        return Some(format!("{path}: expected a JSON object"));
     };
     fields.iter().find_map(|(name, value)| {
         let alone = [(name.clone(), value.clone())].into_iter().collect();

@@ -32,14 +32,14 @@ pub(crate) async fn read_message<I: Message + Default>(
 ) -> Result<I, Status> {
     let bytes = read_body(body, bytes_max + 5).await?;
     if bytes.len() < 5 {
-        return Err(Status::internal("a gRPC message has at least five bytes"));
+        return Err(Status::internal("the gRPC message is shorter than its 5-byte header"));
     }
     if bytes[0] != 0 {
         return Err(Status::unimplemented("compressed messages need a grpc-encoding header"));
     }
     let length = u32::from_be_bytes([bytes[1], bytes[2], bytes[3], bytes[4]]) as usize;
     if length != bytes.len() - 5 {
-        return Err(Status::internal("the gRPC message's length is not that of the body"));
+        return Err(Status::internal("the gRPC message length does not match the body length"));
     }
     I::decode(bytes.slice(5..)).map_err(|e| Status::internal(format!("malformed protobuf: {e}")))
 }
@@ -165,7 +165,7 @@ fn split_message(b: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, St
     }
     let length = u32::from_be_bytes([b[1], b[2], b[3], b[4]]) as usize;
     if b[0] != 0 {
-        return Err(Status::unimplemented("compressed messages are not read on this stream"));
+        return Err(Status::unimplemented("compressed messages are not supported on this stream"));
     }
     if length > bytes_max {
         return Err(Status::resource_exhausted(format!(

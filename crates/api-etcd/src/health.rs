@@ -33,9 +33,10 @@ impl Health for EtcdApi {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let status = match is_known_service(&request.into_inner().service) {
-            true => ServingStatus::Serving,
-            false => ServingStatus::ServiceUnknown,
+        let status = if is_known_service(&request.into_inner().service) {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::ServiceUnknown
         };
         let first = tokio_stream::once(Ok(HealthCheckResponse { status: status.into() }));
         Ok(Response::new(Box::pin(first.chain(tokio_stream::pending()))))

@@ -57,18 +57,15 @@ impl EtcdApi {
             Ok((make(response), bytes))
         };
         let cell = api.keyspace();
-        let published = match serializable {
-            true => cell.handle().published(),
-            false => {
-                let range = &request.range;
-                cell.wait_until_readable(|p| p.blocks_read(range))
-                    .await
-                    .map_err(error::to_status)?
-            }
+        let published = if serializable {
+            cell.handle().published()
+        } else {
+            let range = &request.range;
+            cell.wait_until_readable(|p| p.blocks_read(range)).await.map_err(error::to_status)?
         };
         // The cell map used before the read barrier may have been stale.
         if published.cells().locate(&request.range) != RangeLocation::Within(FIRST_CELL) {
-            return Err(error::given_away());
+            return Err(error::wrong_cell());
         }
         let whole = whole.map(|key| (key, Instant::now()));
         let read = api.read_in_budget(published, request, make).await?;
@@ -143,12 +140,11 @@ impl EtcdApi {
         let request = convert::delete(r);
         let other = self.route_range(&request.range)?;
         let api = other.as_ref().unwrap_or(self);
-        let _memory = match request.prev_kv {
-            true => {
-                let success = vec![Op::Delete(request.clone())];
-                api.reserve_for(&TxnRequest { success, ..TxnRequest::default() }).await?
-            }
-            false => Reservation::default(),
+        let _memory = if request.prev_kv {
+            let success = vec![Op::Delete(request.clone())];
+            api.reserve_for(&TxnRequest { success, ..TxnRequest::default() }).await?
+        } else {
+            Reservation::default()
         };
         let (outcome, header) = api.write(Op::Delete(request), credentials).await?;
         match outcome {
@@ -242,11 +238,10 @@ impl EtcdApi {
     ) -> Result<T, Status> {
         self.read_barrier(serializable).await?;
         let cell = self.keyspace();
-        let published = match serializable {
-            true => cell.handle().published(),
-            false => {
-                cell.wait_until_readable(|p| p.blocks_txn(&txn)).await.map_err(error::to_status)?
-            }
+        let published = if serializable {
+            cell.handle().published()
+        } else {
+            cell.wait_until_readable(|p| p.blocks_txn(&txn)).await.map_err(error::to_status)?
         };
         let users = self.users();
         if users.enabled {
@@ -296,5 +291,5 @@ fn results_size(responses: &[OpResult]) -> (usize, usize) {
 }
 
 fn unexpected(outcome: &Outcome) -> Status {
-    Status::internal(format!("the state answered with something else: {outcome:?}"))
+    Status::internal(format!("unexpected response from the state machine: {outcome:?}"))
 }

@@ -197,7 +197,7 @@ impl Maintenance for EtcdApi {
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let permit = SNAPSHOT_PERMITS.try_acquire().map_err(|_| {
             Status::resource_exhausted(format!(
-                "synod: {SNAPSHOTS_MAX} snapshots are being saved from this member: try again, or another"
+                "synod: {SNAPSHOTS_MAX} snapshots are already being saved from this member: retry later or use another member"
             ))
         })?;
         audit::log_snapshot();
@@ -213,9 +213,10 @@ impl Maintenance for EtcdApi {
                 // Fails if the client has disconnected or stalled.
                 send_chunk(&tx, chunk).ok_or_else(|| RequestError::Stopped.into())
             };
-            let done = match as_etcd {
-                true => snapshot_export::export(&cell.handle().published(), emit),
-                false => snapshot::export(&cell, emit),
+            let done = if as_etcd {
+                snapshot_export::export(&cell.handle().published(), emit)
+            } else {
+                snapshot::export(&cell, emit)
             };
             if let Err(why) = done {
                 let _ = tx.try_send(Err(error::to_status(why)));

@@ -19,10 +19,7 @@ const INLINE_BYTES_MAX: usize = 256 << 10;
 
 fn refused(why: Exhausted) -> Status {
     let message = format!("synod: {why}; a range with a limit needs less memory");
-    match why.retryable {
-        true => Status::unavailable(message),
-        false => Status::resource_exhausted(message),
-    }
+    if why.retryable { Status::unavailable(message) } else { Status::resource_exhausted(message) }
 }
 
 impl EtcdApi {

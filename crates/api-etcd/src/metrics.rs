@@ -240,11 +240,11 @@ impl<B: Body<Data = Bytes> + Unpin> Body for MeteredBody<B> {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
-        let asker = self.caller.clone();
+        let context = self.caller.clone();
         if self.timer.is_none() {
             return Poll::Ready(None);
         }
-        let polled = run_as_caller_sync(&asker, || Pin::new(&mut self.body).poll_frame(cx));
+        let polled = run_as_caller_sync(&context, || Pin::new(&mut self.body).poll_frame(cx));
         if polled.is_pending()
             && self.drain.as_mut().is_some_and(|u| u.as_mut().poll(cx).is_ready())
         {

@@ -105,7 +105,7 @@ impl EtcdApi {
         if let Some(id) = id {
             slow.retain(|r| r.id.id == id);
             if slow.is_empty() {
-                let why = format!("no slow request of late has the id {id}\n");
+                let why = format!("no recent slow request has the id {id}\n");
                 return (StatusCode::NOT_FOUND, TEXT, why);
             }
             let within = |at: SystemTime| slow.iter().any(|r| at <= r.at && at + r.took >= r.at);
@@ -154,7 +154,7 @@ impl EtcdApi {
             "serializable_read" => self.probe(true).await.map_err(|e| e.message().to_owned()),
             "linearizable_read" => self.probe(false).await.map_err(|e| e.message().to_owned()),
             "jobs" if self.takes_jobs() == Some(false) => {
-                Err("this node does not take jobs yet".into())
+                Err("this node does not accept jobs yet".into())
             }
             "non_learner" if self.handle().is_learner() => Err("this member is a learner".into()),
             "data_corruption" if published.alarms().iter().any(|a| a.1 == AlarmKind::Corrupt) => {
@@ -187,7 +187,11 @@ impl EtcdApi {
         }
         if one.is_some() && !ran {
             let names = all.join(", ");
-            return (StatusCode::NOT_FOUND, TEXT, format!("no such check; there are {names}\n"));
+            return (
+                StatusCode::NOT_FOUND,
+                TEXT,
+                format!("unknown check; available checks: {names}\n"),
+            );
         }
         if failed {
             return (StatusCode::SERVICE_UNAVAILABLE, TEXT, lines);

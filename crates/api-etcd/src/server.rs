@@ -58,15 +58,16 @@ impl Api for EtcdRouter {
     fn handle(&self, request: Request, caller: Caller) -> ResponseFuture {
         // Box the future so that it is freed when the response starts. A long-lived stream would
         // otherwise retain memory for the largest call.
-        let asker = CallerContext::new(caller.identity, Some(caller.address.ip()));
+        let context = CallerContext::new(caller.identity, Some(caller.address.ip()));
         let names_cell = request.headers().contains_key(CELL_HEADER);
         if !names_cell && let Some(call) = FastCall::from_request(&request) {
-            return call.handle(&self.api, asker, request);
+            return call.handle(&self.api, context, request);
         }
-        let asker = asker.with_method(AuditMethod::Path(request.uri().path().into()));
-        match names_cell {
-            true => Box::pin(run_as_caller(asker, self.clone().in_named_cell(request))),
-            false => Box::pin(run_as_caller(asker, self.clone().respond(request))),
+        let context = context.with_method(AuditMethod::Path(request.uri().path().into()));
+        if names_cell {
+            Box::pin(run_as_caller(context, self.clone().in_named_cell(request)))
+        } else {
+            Box::pin(run_as_caller(context, self.clone().respond(request)))
         }
     }
 
@@ -79,9 +80,10 @@ impl Api for EtcdRouter {
 
 /// Formats an error as JSON or gRPC, to match the request.
 fn error_response(request: &Request, status: &Status) -> Response<Body> {
-    match gateway::is_gateway_path(request.uri().path()) {
-        true => gateway::error_response(status, None),
-        false => grpc::error_response(status),
+    if gateway::is_gateway_path(request.uri().path()) {
+        gateway::error_response(status, None)
+    } else {
+        grpc::error_response(status)
     }
 }
 
@@ -129,7 +131,7 @@ impl EtcdRouter {
             return gateway::handle(&mut self, request).await;
         }
         if V2_PATHS.iter().any(|prefix| path.starts_with(prefix)) {
-            let why = Status::unimplemented("etcd's v2 API is not built: use v3");
+            let why = Status::unimplemented("etcd's v2 API is not supported: use v3");
             return gateway::error_response(&why, Some(StatusCode::NOT_IMPLEMENTED));
         }
         let page = self.api.serve_page(&request, &self.sources).await;

@@ -64,9 +64,9 @@ fn add_reflection(routes: Routes) -> Routes {
         all.register_encoded_file_descriptor_set(DESCRIPTORS)
     };
     // Compiled into this binary, so a decoding failure would fail every test.
-    let newer = reflection().build_v1().expect("the descriptors of this build");
+    let newer = reflection().build_v1().expect("the embedded protobuf descriptors are valid");
     // Many tools support only `v1alpha`.
-    let older = reflection().build_v1alpha().expect("the descriptors of this build");
+    let older = reflection().build_v1alpha().expect("the embedded protobuf descriptors are valid");
     routes.add_service(newer).add_service(older)
 }
 
@@ -112,14 +112,11 @@ impl Kv for EtcdApi {
         let request = convert::range(r)?;
         let api = self.route_range(&request.range)?.unwrap_or_else(|| self.clone());
         api.read_barrier(serializable).await?;
-        let published = match serializable {
-            true => api.handle().published(),
-            false => {
-                let (cell, range) = (api.keyspace(), &request.range);
-                cell.wait_until_readable(|p| p.blocks_read(range))
-                    .await
-                    .map_err(error::to_status)?
-            }
+        let published = if serializable {
+            api.handle().published()
+        } else {
+            let (cell, range) = (api.keyspace(), &request.range);
+            cell.wait_until_readable(|p| p.blocks_read(range)).await.map_err(error::to_status)?
         };
         api.check_permission(&request.range, KeyPermission::Read)?;
         let (tx, rx) = tokio::sync::mpsc::channel(2);

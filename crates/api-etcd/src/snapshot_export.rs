@@ -51,14 +51,11 @@ fn encode_write(write: ExportedWrite) -> (Vec<u8>, Vec<u8>) {
     let ExportedWrite { sub, deleted, kv } = write;
     let mut key = revision_key(kv.mod_revision, sub);
     let KeyValue { key: name, create_revision, mod_revision, version, value, lease } = kv;
-    let record = match deleted {
-        true => {
-            key.push(b't');
-            mvccpb::KeyValue { key: name, ..Default::default() }
-        }
-        false => {
-            mvccpb::KeyValue { key: name, create_revision, mod_revision, version, value, lease }
-        }
+    let record = if deleted {
+        key.push(b't');
+        mvccpb::KeyValue { key: name, ..Default::default() }
+    } else {
+        mvccpb::KeyValue { key: name, create_revision, mod_revision, version, value, lease }
     };
     (key, record.encode_to_vec())
 }

@@ -17,7 +17,8 @@ impl Transaction for EtcdApi {
         request: Request<v1::TransactionRequest>,
     ) -> Result<Response<v1::TransactionResponse>, Status> {
         let (headers, _, r) = request.into_parts();
-        let pb = r.txn.ok_or_else(|| Status::invalid_argument("synod: there is no txn in it"))?;
+        let pb =
+            r.txn.ok_or_else(|| Status::invalid_argument("synod: the request has no txn field"))?;
         let txn = convert::txn_request(pb.clone(), self.config().txn_ops_max)?;
         self.read_barrier(false).await?;
         let published = self.handle().published();
@@ -33,7 +34,7 @@ impl Transaction for EtcdApi {
         }
         if credentials.fence.is_some() {
             return Err(Status::unimplemented(
-                "synod: a sequencer is not checked over several cells; nothing was done",
+                "synod: a transaction that spans cells cannot check a sequencer; nothing was done",
             ));
         }
         for cell in self.handle().all_cells() {

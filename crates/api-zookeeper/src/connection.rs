@@ -196,7 +196,10 @@ async fn establish_session(
         let revision = TreeView::current(cell).revision();
         if connect.last_zxid > revision {
             // Like ZooKeeper, close without a response so that the client tries another server.
-            tracing::warn!(revision, "a ZooKeeper client has seen a later revision than there is");
+            tracing::warn!(
+                revision,
+                "a ZooKeeper client has seen a zxid that is ahead of this cluster"
+            );
             return Ok(None);
         }
     }
@@ -380,7 +383,7 @@ impl Connection<'_> {
                 Ok(())
             }
             Notification::Close => {
-                Err(protocol_error("the session is over, or another connection's"))
+                Err(protocol_error("the session has expired or moved to another connection"))
             }
         }
     }
@@ -519,7 +522,7 @@ impl Connection<'_> {
             // The `ip` identity was added on connect.
             None if scheme == b"ip" => {}
             None => {
-                self.server.record_unsupported("addauth with another scheme than digest");
+                self.server.record_unsupported("addauth supports only the digest scheme");
                 self.reply_empty(xid, code::AUTH_FAILED)?;
                 return Ok(NextStep::Close);
             }

@@ -11,18 +11,18 @@ pub const METRICS: &[Family] = &[
         "synod_zookeeper_sessions",
         "Sessions of ZooKeeper's clients that are connected to this node.",
     ),
-    gauge("synod_zookeeper_watches", "Watches that they have set here."),
-    counter("synod_zookeeper_events_total", "Events that watches have told."),
+    gauge("synod_zookeeper_watches", "Watches that ZooKeeper clients have set on this node."),
+    counter("synod_zookeeper_events_total", "Watch events sent."),
     counter("synod_zookeeper_requests_total", "Requests of ZooKeeper's clients, by operation."),
     counter(
         "synod_zookeeper_refused_total",
-        "Requests that were refused since Synod has not built what they ask for.",
+        "Requests rejected because they use an unsupported feature.",
     ),
     counter(
         "synod_zookeeper_expired_total",
-        "Times that a client came back and was told that its session is over.",
+        "Reconnections rejected because the session had expired.",
     ),
-    counter("synod_zookeeper_no_session_total", "Times that a client got no new session."),
+    counter("synod_zookeeper_no_session_total", "Requests for a new session that were rejected."),
 ];
 
 /// See [`METRICS`].

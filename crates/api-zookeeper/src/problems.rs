@@ -57,11 +57,11 @@ impl ProblemLog {
             ClientProblem::Unsupported(method) if state.logged.insert(problem) => tracing::warn!(
                 method,
                 address = %client,
-                "a ZooKeeper client asks for what is not built: it is refused"
+                "rejected a ZooKeeper request for an unsupported feature"
             ),
             ClientProblem::Unauthenticated if state.logged.insert(problem) => tracing::warn!(
                 address = %client,
-                "a ZooKeeper client shows no certificate of a user: it is refused"
+                "rejected a ZooKeeper client that presented no user certificate"
             ),
             _ => {}
         }
@@ -78,7 +78,7 @@ impl ProblemLog {
         let logged_at = state.session_failure.as_ref().map(|(.., logged_at)| *logged_at);
         let logged_at =
             logged_at.filter(|logged_at| logged_at.elapsed() < RETRY_WINDOW).unwrap_or_else(|| {
-                tracing::warn!(error = %err, "this node gives ZooKeeper's clients no sessions");
+                tracing::warn!(error = %err, "this node cannot open ZooKeeper sessions");
                 now
             });
         state.session_failure = Some((err.to_string(), now, logged_at));

@@ -187,7 +187,7 @@ impl Connection<'_> {
             }
             Operation::GetAcl { path } => (path, None, perms::READ | perms::ADMIN),
             Operation::CountDescendants { path } => (path, None, perms::READ),
-            _ => return Err(protocol_error("this is no read")),
+            _ => return Err(protocol_error("not a read operation")),
         };
         let (tree, found) = loop {
             let tree = TreeView::current(&self.server.cell);

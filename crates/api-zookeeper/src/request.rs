@@ -393,10 +393,7 @@ pub fn is_valid_path(path: &[u8], sequential: bool) -> bool {
     let Ok(text) = std::str::from_utf8(path) else { return false };
     let Some(below) = text.strip_prefix('/') else { return false };
     let is_forbidden = |c: char| matches!(c, '\0'..='\x1f' | '\x7f'..='\u{9f}' | '\u{e000}'..='\u{f8ff}' | '\u{fff0}'..='\u{ffff}');
-    let whole = match sequential {
-        true => format!("{below}0"),
-        false => below.to_owned(),
-    };
+    let whole = if sequential { format!("{below}0") } else { below.to_owned() };
     let is_name = |name: &str| !matches!(name, "" | "." | "..");
     path.len() <= ZNODE_PATH_MAX
         && !text.contains(is_forbidden)

@@ -197,7 +197,7 @@ async fn serve(
     tokio::select! {
         served = run_as_caller(caller, connection::serve(server, stream, address)) => served,
         () = revoked => {
-            tracing::info!(%address, "a client's certificate was revoked: its connection ends");
+            tracing::info!(%address, "closing a connection: the client's certificate was revoked");
             Ok(())
         }
     }

@@ -335,7 +335,7 @@ mod tests {
         Event { deleted: created == 0, kv, prev: None }
     }
 
-    fn told(
+    fn delivered(
         watches: &mut WatchTable,
         revision: i64,
         event: &Event,
@@ -353,10 +353,16 @@ mod tests {
         let a = Bytes::from_static(b"/a");
         watches.add(1, WatchAspect::Node, &a, WatchMode::Once, 5);
         watches.add(2, WatchAspect::Node, &a, WatchMode::Once, 7);
-        assert_eq!(told(&mut watches, 5, &event("/a", 2, 5)), []);
-        assert_eq!(told(&mut watches, 7, &event("/a", 2, 7)), [(1, EventType::Data, "/a".into())]);
-        assert_eq!(told(&mut watches, 8, &event("/a", 2, 8)), [(2, EventType::Data, "/a".into())]);
-        assert_eq!(told(&mut watches, 9, &event("/a", 2, 9)), []);
+        assert_eq!(delivered(&mut watches, 5, &event("/a", 2, 5)), []);
+        assert_eq!(
+            delivered(&mut watches, 7, &event("/a", 2, 7)),
+            [(1, EventType::Data, "/a".into())]
+        );
+        assert_eq!(
+            delivered(&mut watches, 8, &event("/a", 2, 8)),
+            [(2, EventType::Data, "/a".into())]
+        );
+        assert_eq!(delivered(&mut watches, 9, &event("/a", 2, 9)), []);
         assert_eq!(watches.len(), 0);
     }
 
@@ -371,7 +377,7 @@ mod tests {
         watches.add(3, WatchAspect::Node, &a, WatchMode::Once, 1);
         let gone = |client| (client, EventType::Deleted, "/a/b".to_owned());
         let parents = (1, EventType::Children, "/a".to_owned());
-        assert_eq!(told(&mut watches, 2, &event("/a/b", 0, 2)), [gone(1), gone(2), parents]);
+        assert_eq!(delivered(&mut watches, 2, &event("/a/b", 0, 2)), [gone(1), gone(2), parents]);
         watches.add(4, WatchAspect::Children, &Bytes::from_static(b"/"), WatchMode::Once, 1);
         watches.remove_client(3);
         let nodes: BTreeSet<_> =
@@ -385,7 +391,7 @@ mod tests {
         assert_eq!(aspect(event("/a/b", 0, 3)).len(), 2);
         assert_eq!(aspect(event("/a/c", 3, 3)), [(WatchAspect::Children, a.clone())]);
         assert_eq!(
-            told(&mut watches, 3, &event("/c", 3, 3)),
+            delivered(&mut watches, 3, &event("/c", 3, 3)),
             [(4, EventType::Children, "/".into())]
         );
         assert_eq!((watches.len(), watches.by_node.len()), (0, 0));
@@ -396,9 +402,9 @@ mod tests {
         watches.add(1, WatchAspect::Node, &a, WatchMode::Once, 5);
         watches.add(1, WatchAspect::Node, &a, WatchMode::Once, 7);
         let data = || vec![(1, EventType::Data, "/a".to_owned())];
-        assert_eq!(told(&mut watches, 6, &event("/a", 2, 6)), data());
-        assert_eq!(told(&mut watches, 7, &event("/a", 2, 7)), []);
-        assert_eq!(told(&mut watches, 8, &event("/a", 2, 8)), data());
+        assert_eq!(delivered(&mut watches, 6, &event("/a", 2, 6)), data());
+        assert_eq!(delivered(&mut watches, 7, &event("/a", 2, 7)), []);
+        assert_eq!(delivered(&mut watches, 8, &event("/a", 2, 8)), data());
         assert_eq!(watches.len(), 0);
     }
 
@@ -416,12 +422,15 @@ mod tests {
             let below = is(2, EventType::Created, "/a/b");
             let above = is(1, EventType::Children, "/a");
             let event = event("/a/b", revision, revision);
-            assert_eq!(told(&mut watches, revision, &event), [below, above]);
+            assert_eq!(delivered(&mut watches, revision, &event), [below, above]);
             let both = [is(1, EventType::Data, "/a"), is(2, EventType::Data, "/a")];
-            assert_eq!(told(&mut watches, revision, &super::tests::event("/a", 1, revision)), both);
+            assert_eq!(
+                delivered(&mut watches, revision, &super::tests::event("/a", 1, revision)),
+                both
+            );
         }
         let gone = [is(1, EventType::Deleted, "/a"), is(2, EventType::Deleted, "/a")];
-        assert_eq!(told(&mut watches, 4, &event("/a", 0, 4)), gone);
+        assert_eq!(delivered(&mut watches, 4, &event("/a", 0, 4)), gone);
         assert!(watches.has(1, WatchAspect::Children, &a, Some(WatchMode::Persistent)));
         assert!(
             !watches.has(2, WatchAspect::Node, &a, None)
@@ -448,7 +457,7 @@ mod tests {
         watches.memory += WATCH_MEMORY.max;
         assert_eq!((watches.check(1, 1), watches.check(2, 1)), (Err(WATCH_MEMORY), Ok(())));
         watches.remove_client(1);
-        assert_eq!(told(&mut watches, 2, &event("/a", 1, 2)).len(), 1);
+        assert_eq!(delivered(&mut watches, 2, &event("/a", 1, 2)).len(), 1);
         assert_eq!((watches.memory, watches.path_bytes[&2]), (WATCH_MEMORY.max, 0));
     }
 }

@@ -6,14 +6,17 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
     let decode_utf16 = |read: fn([u8; 2]) -> u16| {
         let units = bytes[2..].chunks_exact(2).map(|pair| read([pair[0], pair[1]]));
         let text: Result<String, _> = char::decode_utf16(units).collect();
-        text.map_err(|_| "it begins as UTF-16 and is none: save it as UTF-8".to_owned())
+        text.map_err(|_| {
+            "it has a UTF-16 byte order mark but is not valid UTF-16: save it as UTF-8".to_owned()
+        })
     };
     match bytes {
         [0xff, 0xfe, ..] => decode_utf16(u16::from_le_bytes),
         [0xfe, 0xff, ..] => decode_utf16(u16::from_be_bytes),
         // Text contains no zero bytes, but in UTF-16 every other byte of ASCII text is zero.
         _ if bytes.contains(&0) => {
-            Err("it has zero bytes, as UTF-16 without its mark has: save it as UTF-8".into())
+            Err("it contains zero bytes, like UTF-16 without a byte order mark: save it as UTF-8"
+                .into())
         }
         _ => {
             let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
@@ -110,7 +113,7 @@ mod tests {
         let why = decode_text(b"a\nb: \xe4\n");
         assert_eq!(why, Err("line 2 is not UTF-8: save the file as UTF-8".into()));
         let unmarked = &decode_utf16("a: b\n", u16::to_le_bytes)[2..];
-        assert!(decode_text(unmarked).is_err_and(|why| why.contains("UTF-16 without its mark")));
+        assert!(decode_text(unmarked).is_err_and(|why| why.contains("without a byte order mark")));
     }
 
     #[test]

@@ -47,7 +47,7 @@ impl Entries {
     pub(crate) fn cost_of(&self, positions: Range<usize>) -> u64 {
         assert!(
             positions.start <= positions.end && positions.end <= self.len(),
-            "a part of the row"
+            "the range lies within the entries"
         );
         if 2 * positions.len() <= self.len() {
             return sum(&self[positions]);
@@ -89,7 +89,7 @@ impl Deref for Entries {
 
 impl From<Arc<[Entry]>> for Entries {
     fn from(all: Arc<[Entry]>) -> Entries {
-        assert!(u32::try_from(all.len()).is_ok(), "a row of entries fits memory");
+        assert!(u32::try_from(all.len()).is_ok(), "the entries fit in memory");
         let configs = all.iter().any(|e| e.kind == EntryKind::Config);
         Entries { from: 0, to: all.len() as u32, cost: sum(&all), configs, all }
     }

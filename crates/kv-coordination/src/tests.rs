@@ -321,12 +321,21 @@ fn session_in_jeopardy_recovers_or_expires() {
 #[test]
 fn health_changes_only_after_consecutive_results() {
     let mut health = HealthTracker::new(2, 3);
-    let mut told = |passed| health.record_check(passed);
-    assert_eq!([told(true), told(true), told(true)], [None, Some(true), None]);
+    let mut report_check = |passed| health.record_check(passed);
+    assert_eq!(
+        [report_check(true), report_check(true), report_check(true)],
+        [None, Some(true), None]
+    );
     // Two failures and then a pass change nothing.
-    assert_eq!([told(false), told(false), told(true)], [None, None, None]);
-    assert_eq!([told(false), told(false), told(false)], [None, None, Some(false)]);
-    assert_eq!([told(true), told(false), told(true), told(true)], [None, None, None, Some(true)]);
+    assert_eq!([report_check(false), report_check(false), report_check(true)], [None, None, None]);
+    assert_eq!(
+        [report_check(false), report_check(false), report_check(false)],
+        [None, None, Some(false)]
+    );
+    assert_eq!(
+        [report_check(true), report_check(false), report_check(true), report_check(true)],
+        [None, None, None, Some(true)]
+    );
     // One failure is not enough in the initial state either.
     let mut health = HealthTracker::new(1, 2);
     assert_eq!((health.record_check(false), health.healthy()), (None, None));

@@ -26,7 +26,7 @@ pub(crate) type ApplyResult = Result<Outcome, synod_kv_state::Error>;
 pub(crate) fn decode_committed(entry: &Entry, observed: bool) -> Result<CommittedEntry, String> {
     let (index, term) = (entry.index, entry.term);
     let broken = |e: &dyn std::fmt::Display| {
-        format!("the agreed entry {index} cannot be applied: {e}; its bytes must have been damaged")
+        format!("cannot apply committed entry {index}: {e}; the entry is corrupt")
     };
     let mut committed = CommittedEntry {
         index,
@@ -39,7 +39,7 @@ pub(crate) fn decode_committed(entry: &Entry, observed: bool) -> Result<Committe
     let mut add = |command: Bytes| {
         committed.encoded.extend(observed.then(|| command.clone()));
         Command::decode(command).map(|command| committed.commands.push(command)).map_err(|e| {
-            format!("the agreed entry {index} is not a command that this version knows: {e}")
+            format!("committed entry {index} is not a command that this version knows: {e}")
         })
     };
     (committed.origin, committed.ticket) = match entry.kind {
@@ -73,7 +73,7 @@ pub(crate) fn apply_committed<S: Store>(
     }
     for command in &committed.commands {
         let applied = state.apply(index, term, command);
-        result = applied.map_err(|e| format!("the state's store failed: {e}"))?;
+        result = applied.map_err(|e| format!("the state store failed: {e}"))?;
     }
     Ok(result)
 }

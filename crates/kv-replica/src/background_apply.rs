@@ -43,7 +43,7 @@ impl<S: Store> BackgroundApply<S> {
     pub fn run(self) -> BackgroundApplyResult<S> {
         let BackgroundApply { mut state, committed } = self;
         let done = apply_committed(&mut state, &committed).and_then(|result| {
-            let revisions = state.commit().map_err(|e| format!("the state's store failed: {e}"))?;
+            let revisions = state.commit().map_err(|e| format!("the state store failed: {e}"))?;
             let written = revisions.iter().flat_map(|r| &r.events).map(written).sum();
             Ok((result, revisions, written))
         });

@@ -333,13 +333,13 @@ impl<S: Store> Replica<S> {
         recovered.applied = state.applied();
         let stored = state.boundary().map_err(|e| e.to_string())?;
         let stored = stored.map(crate::snapshot::decode_meta).transpose();
-        let stored = stored.map_err(|e| format!("the state's place in the log: {e}"))?;
+        let stored = stored.map_err(|e| format!("cannot read the applied log position: {e}"))?;
         if let Some(meta) = stored.filter(|meta| meta.index > recovered.snapshot.index) {
             recovered.snapshot = meta;
         }
         let core = protocol
             .start(id, limits.consensus.clone(), seed, recovered, now)
-            .map_err(|e| format!("the journal's records of this cell do not fit: {e}"))?;
+            .map_err(|e| format!("the journal records of this cell are inconsistent: {e}"))?;
         let status = core.status();
         let duties = LeaderDuties::new(state.lease_clock(), now);
         let synced = state.applied();
@@ -549,7 +549,7 @@ impl<S: Store> Replica<S> {
     }
 
     pub(crate) fn fatal(&self, e: &StoreError, out: &mut Vec<CellOutput>) {
-        out.push(CellOutput::Fatal(format!("the state's store failed: {e}")));
+        out.push(CellOutput::Fatal(format!("the state store failed: {e}")));
     }
 
     /// Returns whether this node is the leader.

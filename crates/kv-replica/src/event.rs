@@ -123,9 +123,9 @@ impl fmt::Display for CellEvent {
                 write!(f, "installed a snapshot from {from}: index {index}, revision {revision}")
             }
             CellEvent::SnapshotRefused { from, why } => {
-                write!(f, "gave up a snapshot from {from}: {why}")
+                write!(f, "abandoned a snapshot from {from}: {why}")
             }
-            CellEvent::LeasesExpired { count } => write!(f, "{count} leases ran out"),
+            CellEvent::LeasesExpired { count } => write!(f, "{count} leases expired"),
             CellEvent::AlarmProposed { raise, member, kind, why } => {
                 let verb = if *raise { "raising" } else { "clearing" };
                 write!(f, "{verb} alarm {kind:?} of {member}: {why}")
@@ -135,15 +135,15 @@ impl fmt::Display for CellEvent {
             }
             CellEvent::RequestTimedOut { placed } => {
                 let where_ = if *placed { "placed in the log" } else { "never placed in the log" };
-                write!(f, "a request ran out of time; it was {where_}")
+                write!(f, "a request timed out; it was {where_}")
             }
             CellEvent::Slowed { backlog, ended_ms: None } => write!(
                 f,
-                "holds commits back: {} runs of the store wait to be merged, {} buffers to be written",
+                "throttling commits: {} runs of the store wait to be merged, {} buffers to be written",
                 backlog.runs, backlog.buffers
             ),
             CellEvent::Slowed { ended_ms: Some(ms), .. } => {
-                write!(f, "commits go as fast as they can again, after {ms} ms")
+                write!(f, "stopped throttling commits after {ms} ms")
             }
             CellEvent::PeerSuspected { peer, silence_ms, mean_interval_ms, phi } => write!(
                 f,
@@ -153,7 +153,7 @@ impl fmt::Display for CellEvent {
                 write!(f, "heard {peer} again after {silence_ms} ms")
             }
             CellEvent::AutoPromoted { member, replaces } => match replaces {
-                Some(old) => write!(f, "{member} is in sync and takes the place of {old}"),
+                Some(old) => write!(f, "{member} is in sync and replaces {old}"),
                 None => write!(f, "{member} is in sync and becomes a voter"),
             },
         }

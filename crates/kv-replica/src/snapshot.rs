@@ -248,7 +248,7 @@ impl<S: Store> Replica<S> {
         let read = match read {
             Ok(read) => read,
             Err(e) => {
-                out.push(CellOutput::Fatal(format!("the state's store failed: {e}")));
+                out.push(CellOutput::Fatal(format!("the state store failed: {e}")));
                 return self.end_transfer(to, None, out);
             }
         };
@@ -332,7 +332,7 @@ impl<S: Store> Replica<S> {
         }
         let (mut installed, mut failed) = (None, false);
         if let Some(other) = self.other_active_sender(from).filter(|_| number == 0) {
-            let why = format!("that of {other} is being received");
+            let why = format!("a snapshot from {other} is being received");
             out.push(CellOutput::Event(CellEvent::SnapshotRefused { from, why }));
             let message =
                 PeerMessage::SnapshotAck { stream, next: 0, installed: None, failed: true };

@@ -148,8 +148,8 @@ pub(crate) async fn launch(
                 Err(e) => drop(tx.send(Err(StartError(format!("cannot start a runtime: {e}"))))),
             }
         })
-        .map_err(fail("cannot start the core's thread"))?;
-    rx.await.map_err(|_| StartError("the core's thread ended at its start".into()))?
+        .map_err(fail("cannot start the core thread"))?;
+    rx.await.map_err(|_| StartError("the core thread exited during startup".into()))?
 }
 
 async fn run(
@@ -180,7 +180,7 @@ struct DirLock(#[allow(dead_code)] File);
 
 fn lock_dir(dir: &Path) -> Result<DirLock, StartError> {
     std::fs::create_dir_all(dir)
-        .map_err(fail(format!("cannot make the data directory {}", dir.display())))?;
+        .map_err(fail(format!("cannot create the data directory {}", dir.display())))?;
     let path = dir.join("LOCK");
     let file = File::create(&path).map_err(fail(format!("cannot open {}", path.display())))?;
     file.try_lock().map_err(|_| {
@@ -207,7 +207,7 @@ async fn prepare(
         None => {
             if !rebuilding && has_journal(&dir) {
                 return Err(StartError(format!(
-                    "{} has a journal and no member.json that says whose: put the file back, or \
+                    "{} has a journal but no member.json to identify it: restore the file, or \
                      start with --rebuild to fetch everything from the peers",
                     dir.display()
                 )));
@@ -294,16 +294,15 @@ async fn find_identity(
         if last_logged.elapsed() > Duration::from_secs(5) {
             last_logged = Instant::now();
             let (count, url) = (responses.len(), others.join(", "));
-            match lost {
-                false => {
-                    tracing::warn!(count, url, error = silent, "waiting until enough peers answer");
-                }
-                true => tracing::warn!(
+            if lost {
+                tracing::warn!(
                     count,
                     url,
                     "waiting for a peer that has the cluster's data: this member set its own aside; if a \
                      majority did, restore a snapshot"
-                ),
+                )
+            } else {
+                tracing::warn!(count, url, error = silent, "waiting until enough peers answer");
             }
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -326,7 +325,7 @@ async fn identity_in_cluster(
 ) -> Result<MemberIdentity, StartError> {
     if config.cluster_state == ClusterState::New && existing.cluster != fresh.cluster {
         return Err(StartError(format!(
-            "{} belongs to cluster {:x}, not to {:x} which this initial cluster makes: check the \
+            "{} belongs to cluster {:x}, not to {:x} as derived from the initial cluster: check the \
              initial cluster and its token, or join with --initial-cluster-state existing",
             existing.url, existing.cluster, fresh.cluster
         )));
@@ -367,7 +366,7 @@ async fn rejoin(config: &MemberConfig, existing: &ExistingCluster<'_>) -> Result
     let incarnation = getrandom::u64().map_err(fail("no entropy"))?;
     let id = member_id(&config.peer_urls, &config.token, incarnation);
     let member = NodeId(id);
-    tracing::warn!(%member, "this member was in the cluster and has lost its data: it rejoins");
+    tracing::warn!(%member, "this member has lost its data; rejoining the cluster");
     let member = PeerInfo {
         id,
         name: config.name.clone(),
@@ -395,8 +394,8 @@ async fn rejoin(config: &MemberConfig, existing: &ExistingCluster<'_>) -> Result
         if last_logged.elapsed() > Duration::from_secs(10) {
             last_logged = Instant::now();
             tracing::warn!(
-                "still asking to rejoin; the cluster needs a quorum for that: if it has lost that for \
-                 good, restore a snapshot"
+                "still asking to rejoin; this needs a quorum; if the quorum is permanently lost, \
+                 restore a snapshot"
             );
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -427,7 +426,7 @@ fn open(config: &MemberConfig, identity: &mut MemberIdentity) -> Result<MemberDa
     let id = NodeId(identity.id);
     if let Some(what) = identity.missing_data(&config.data_dir) {
         return Err(StartError(format!(
-            "{what}; this node may have voted and acknowledged with it, and will do neither. If the \
+            "{what}; this node may have lost votes or acknowledged writes, so it will not start. If the \
              cluster has a quorum without it, start it with --rebuild to fetch everything from its \
              peers, else restore from a snapshot"
         )));
@@ -461,7 +460,7 @@ fn open(config: &MemberConfig, identity: &mut MemberIdentity) -> Result<MemberDa
     let (journal, recovery) = opened.map_err(|e| StartError(e.to_string()))?;
     segments.release_before(live.first_segment());
     if let Some((file, offset)) = &recovery.truncated_at {
-        tracing::warn!(file, offset, "a torn write of the journal was cut");
+        tracing::warn!(file, offset, "truncated a torn write in the journal");
     }
     if !identity.journal {
         // Record this before the journal backs any vote or acknowledgement.
@@ -475,7 +474,7 @@ fn open(config: &MemberConfig, identity: &mut MemberIdentity) -> Result<MemberDa
         revision = state.revision(),
         count = records.len(),
         seconds = started.elapsed().as_secs_f64(),
-        "opened the data with so many records of the journal"
+        "opened the data directory and replayed the journal"
     );
     let recovered = Recovered { snapshot, records, applied: 0 };
     let seed = getrandom::u64().map_err(fail("no entropy"))?;
@@ -500,8 +499,8 @@ fn write_initial_state(
     );
     state.bootstrap(members);
     state.skip(1, 1);
-    state.commit().map_err(fail("cannot write the first state"))?;
-    state.store_mut().sync().map_err(fail("cannot sync the first state"))
+    state.commit().map_err(fail("cannot write the initial state"))?;
+    state.store_mut().sync().map_err(fail("cannot sync the initial state"))
 }
 
 fn assemble(
@@ -557,7 +556,7 @@ fn assemble(
         mailbox,
         metrics.clone(),
     )
-    .map_err(fail("cannot start the journal's thread"))?;
+    .map_err(fail("cannot start the journal thread"))?;
     let seeds = identity.seeds.iter().map(|p| (NodeId(p.id), p.peer_urls.clone())).collect();
     // A random prefix keeps tickets in the log unique across restarts.
     let incarnation = getrandom::u32().map_err(fail("no entropy"))?;

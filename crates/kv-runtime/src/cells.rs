@@ -182,7 +182,7 @@ fn remove_cell_data(data: &Path, number: u32) {
     let dir = cell_dir(data, number);
     match std::fs::remove_dir_all(&dir) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-            tracing::warn!(file = %dir.display(), error = %e, "a removed cell's data stay");
+            tracing::warn!(file = %dir.display(), error = %e, "cannot delete the data of a removed cell");
         }
         _ => {}
     }
@@ -203,15 +203,14 @@ fn cell_config(first: &MemberHandle, config: &MemberConfig, cell: &CellInfo) -> 
     let pairs = |name: &str, urls: &[String]| -> Vec<(String, String)> {
         urls.iter().map(|url| (name.to_owned(), url.clone())).collect()
     };
-    let initial = match is_founder {
-        true => cell.members.iter().flat_map(|m| pairs(&m.name, &m.peer_urls)).collect(),
-        false => {
-            let members = first.published().members().clone();
-            let others = members.values().filter(|m| m.id != first.id());
-            // Names need not be unique. Only the addresses matter here.
-            let others = others.flat_map(|m| pairs(&m.id.to_string(), &m.peer_urls));
-            others.chain(pairs(&config.name, &config.peer_urls)).collect()
-        }
+    let initial = if is_founder {
+        cell.members.iter().flat_map(|m| pairs(&m.name, &m.peer_urls)).collect()
+    } else {
+        let members = first.published().members().clone();
+        let others = members.values().filter(|m| m.id != first.id());
+        // Names need not be unique. Only the addresses matter here.
+        let others = others.flat_map(|m| pairs(&m.id.to_string(), &m.peer_urls));
+        others.chain(pairs(&config.name, &config.peer_urls)).collect()
     };
     let mut limits = config.cell.clone();
     limits.quota_bytes = cell.quota_bytes;
@@ -242,7 +241,8 @@ async fn run_member(first: MemberHandle, node: MemberConfig, mut cell: CellInfo)
         // Rebuild the configuration on each attempt, because the members may have changed.
         let config = cell_config(&first, &node, &cell);
         if let Err(e) = make_dir(&config.data_dir) {
-            let why = format!("cell {}: cannot make {}: {e}", cell.name, config.data_dir.display());
+            let why =
+                format!("cell {}: cannot create {}: {e}", cell.name, config.data_dir.display());
             return first.0.mailbox.push(CoreMessage::Fatal(why));
         }
         match launch(config, number, first.0.registry.clone()).await {
@@ -253,15 +253,17 @@ async fn run_member(first: MemberHandle, node: MemberConfig, mut cell: CellInfo)
                 return remove_cell_data(&node.data_dir, number);
             }
             Ok(handle) => {
-                tracing::info!(cell = number, "takes part in a cell");
+                tracing::info!(cell = number, "joined a cell");
                 match handle.stopped().await {
                     // For example, its addresses changed. It rejoins as a new member.
                     Err(why) if why == REMOVED_MESSAGE && first.0.stopped.borrow().is_none() => {
                         first.0.registry.unregister(number);
                         remove_cell_data(&node.data_dir, number);
                         if let Err(e) = mark_left(&cell_dir(&node.data_dir, number)) {
-                            let why =
-                                format!("cell {}: cannot note that it was left: {e}", cell.name);
+                            let why = format!(
+                                "cell {}: cannot record that this node left it: {e}",
+                                cell.name
+                            );
                             return first.0.mailbox.push(CoreMessage::Fatal(why));
                         }
                     }
@@ -275,7 +277,7 @@ async fn run_member(first: MemberHandle, node: MemberConfig, mut cell: CellInfo)
             Err(e) => {
                 let why = e.to_string();
                 if why != last_error {
-                    tracing::warn!(cell = number, error = why, "cannot take part in a cell yet");
+                    tracing::warn!(cell = number, error = why, "cannot join a cell yet");
                     last_error = why;
                 }
             }
@@ -306,7 +308,7 @@ async fn reconcile_all(first: &MemberHandle) {
         }
         // The node that changed the users notifies the cells, but it may have crashed first.
         if let Err(e) = sync_auth_revision(first, &handle).await {
-            tracing::debug!(cell = handle.cell(), error = ?e, "it has not heard of all users yet");
+            tracing::debug!(cell = handle.cell(), error = ?e, "it has not applied all user changes yet");
         }
         let members = first.published().members().clone();
         let theirs = first.status().consensus.membership.clone();
@@ -321,7 +323,7 @@ async fn reconcile_all(first: &MemberHandle) {
         let commands = commands.iter().map(Command::encode).collect();
         // This is refused while a learner is behind. The next poll retries.
         if let Err(e) = handle.propose(WriteRequest::Change(change, commands)).await {
-            tracing::debug!(cell = handle.cell(), error = ?e, "its members stay as they are");
+            tracing::debug!(cell = handle.cell(), error = ?e, "cannot change the members of a cell");
         }
     }
 }
@@ -366,9 +368,10 @@ fn next_membership_change(
     }
     let gone = own.values().find(|o| !first.values().any(|m| same(m, o)))?;
     let id: BTreeSet<NodeId> = [gone.id].into();
-    let change = match membership.learners.contains(&gone.id) {
-        true => Change { remove_learners: id, ..Change::default() },
-        false => Change { remove: id, ..Change::default() },
+    let change = if membership.learners.contains(&gone.id) {
+        Change { remove_learners: id, ..Change::default() }
+    } else {
+        Change { remove: id, ..Change::default() }
     };
     Some((change, vec![Command::MemberRemove(gone.id)]))
 }

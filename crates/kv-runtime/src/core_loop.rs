@@ -35,8 +35,8 @@ const PROCESS_PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
 const QUIESCED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Ticks between two publications of the full status.
 pub(crate) const STATUS_INTERVAL_TICKS: u64 = 10;
-pub(crate) const REMOVED_MESSAGE: &str = "this member was removed from the cluster; to take part again it must be \
-                       added as a new one, with an empty data directory";
+pub(crate) const REMOVED_MESSAGE: &str = "this member was removed from the cluster; to rejoin, add it as a new \
+                       member with an empty data directory";
 /// The Unix nice value for state syncs, which yield to client requests.
 const SYNC_NICE: i32 = 5;
 /// The Unix nice value for full keyspace scans.
@@ -216,9 +216,10 @@ impl CoreLoop {
         if self.quiescence.should_propose(self.real_ms(), &status)
             && self.links.all_reachable(&others)
         {
-            match others.is_empty() {
-                true => self.quiescence.begin(self.real_ms()),
-                false => self.send_signal(&others, SignalKind::Propose, &status),
+            if others.is_empty() {
+                self.quiescence.begin(self.real_ms())
+            } else {
+                self.send_signal(&others, SignalKind::Propose, &status)
             }
         }
     }
@@ -439,7 +440,7 @@ impl CoreLoop {
                 let job = JournalJob::Write { cell: MAIN_CELL, seq, record, last };
                 if self.journal.send(job).is_err() && self.end.is_none() {
                     // The journal thread reports its error through the mailbox.
-                    tracing::debug!("the journal's thread has ended");
+                    tracing::debug!("the journal thread has exited");
                 }
             }
             CellOutput::Send { to, message } => self.links.send(to, MAIN_CELL.0, &message),
@@ -509,7 +510,7 @@ impl CoreLoop {
     fn stop_if_promises_lost(&mut self) {
         let Some(what) = self.links.lost_promises() else { return };
         let noted = pledge_check::mark_for_rebuild(&self.handle.0.data_dir, &what);
-        let next = "at its next start it comes back as a new member";
+        let next = "it will rejoin as a new member at its next start";
         let end = noted.map(|()| format!("{what}; {next}")).unwrap_or_else(|e| e.to_string());
         self.end = Some(Err(end));
     }
@@ -653,7 +654,7 @@ impl CoreLoop {
             mailbox.push(CoreMessage::Hashed { peer, revision, hash });
         };
         if let Err(e) = std::thread::Builder::new().name("state-hash".into()).spawn(hash) {
-            tracing::warn!(error = %e, "a comparison with the other members is left out");
+            tracing::warn!(error = %e, "skipped a hash comparison with the other members");
         }
     }
 

@@ -35,9 +35,10 @@ pub struct Exhausted {
 
 impl fmt::Display for Exhausted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let advice = match self.retryable {
-            true => "other requests are using it, so try again",
-            false => "make the request smaller, or give the node more memory",
+        let advice = if self.retryable {
+            "other requests are using it, so try again"
+        } else {
+            "make the request smaller, or give the node more memory"
         };
         let mib = self.capacity >> 20;
         write!(f, "the memory budget for requests ({mib} MiB, half of the node's memory) ")?;

@@ -76,7 +76,7 @@ pub struct MemberMetrics {
     pub journal_bytes: Counter,
     /// Duration of an atomic commit of applied entries to the store.
     pub apply: Histogram,
-    /// Changes of leader seen.
+    /// Leader changes seen.
     pub leader_changes: Counter,
     /// Requests that were refused or lost.
     pub proposals_failed: Counter,
@@ -84,7 +84,7 @@ pub struct MemberMetrics {
     pub reads_failed: Counter,
     /// Requests in flight.
     pub pending: Gauge,
-    /// Turns of the core's loop.
+    /// Iterations of the core loop.
     pub turns: Counter,
     /// Total tick delay in microseconds, a measure of CPU starvation.
     pub tick_late_us: Counter,

@@ -8,25 +8,25 @@ use synod_metrics::{Family, MetricsPage, counter, gauge};
 
 /// The metric families.
 pub const METRICS: &[Family] = &[
-    gauge("process_start_time_seconds", "Start of the process."),
+    gauge("process_start_time_seconds", "Start time of the process."),
     counter("process_cpu_seconds_total", "CPU time, user and system."),
     gauge("process_resident_memory_bytes", "Resident memory."),
     gauge("os_fd_used", "Open file descriptors."),
-    gauge("os_fd_limit", "Most file descriptors."),
+    gauge("os_fd_limit", "Maximum number of open file descriptors."),
     gauge("process_open_fds", "Open file descriptors."),
-    gauge("process_max_fds", "Most file descriptors."),
+    gauge("process_max_fds", "Maximum number of open file descriptors."),
     counter(
         "synod_host_pressure_seconds_total",
         "Time that some or all tasks of the machine waited for a resource.",
     ),
     gauge("synod_host_memory_bytes", "Memory of the machine."),
-    gauge("synod_host_memory_available_bytes", "Memory of the machine that could be had."),
-    gauge("synod_host_load1", "Mean number of tasks that ran or wanted to, over a minute."),
+    gauge("synod_host_memory_available_bytes", "Available memory of the machine."),
+    gauge("synod_host_load1", "Load average over one minute."),
     gauge("synod_host_cpu_cores", "Logical cores that the process may use."),
     gauge("synod_host_disk_bytes", "Size of the disk with the data."),
-    gauge("synod_host_disk_free_bytes", "What is free of it."),
-    gauge("synod_build_info", "This program, as labels."),
-    gauge("synod_consensus_term", "The present ballot."),
+    gauge("synod_host_disk_free_bytes", "Free space on the data disk."),
+    gauge("synod_build_info", "Build information, as labels."),
+    gauge("synod_consensus_term", "The current ballot."),
     gauge("synod_consensus_role", "1 for the role that this member has."),
     gauge("synod_consensus_first_index", "First index of the log that is kept in memory."),
     gauge("synod_consensus_last_index", "Last index of the log."),
@@ -37,10 +37,7 @@ pub const METRICS: &[Family] = &[
         "synod_peer_silence_seconds",
         "Time since a peer's last heartbeat, which comes every 250 ms.",
     ),
-    gauge(
-        "synod_peer_phi",
-        "How sure this member is, by the rhythm of its heartbeats, that a peer has failed: 8 is suspicion.",
-    ),
+    gauge("synod_peer_phi", "Phi accrual suspicion level of a peer. It is suspected at 8."),
     gauge("synod_peer_suspected", "Whether a peer is suspected to have failed."),
     counter("synod_peer_suspicions_total", "Times that a peer was suspected."),
     counter("synod_journal_bytes_total", "Bytes of records appended."),
@@ -48,10 +45,10 @@ pub const METRICS: &[Family] = &[
         "synod_journal_write_age_seconds",
         "Age of the journal write in flight, 0: none. Grows while a disk stalls.",
     ),
-    counter("synod_core_turns_total", "Turns of the core's loop."),
+    counter("synod_core_turns_total", "Iterations of the core loop."),
     counter(
         "synod_core_tick_late_seconds_total",
-        "Lateness of ticks that came after the next one was due, in all.",
+        "Total delay of ticks that were late by more than one interval.",
     ),
     gauge("synod_store_runs", "Sorted runs of the state's store that wait to be merged."),
     gauge(
@@ -60,9 +57,9 @@ pub const METRICS: &[Family] = &[
     ),
     counter(
         "synod_store_commits_slowed_seconds_total",
-        "How long commits were held back in all because merging or writing was behind.",
+        "Total time that commits were throttled because compaction or flushing was behind.",
     ),
-    counter("synod_snapshots_installed_total", "Snapshots taken over from peers."),
+    counter("synod_snapshots_installed_total", "Snapshots installed from peers."),
 ];
 
 impl MemberHandle {

@@ -104,7 +104,7 @@ pub(crate) async fn read_json<R: AsyncRead + Unpin, T: for<'a> Deserialize<'a>>(
 ) -> io::Result<T> {
     let len = from.read_u32_le().await? as usize;
     if len > HANDSHAKE_BYTES_MAX {
-        return Err(io::Error::other(format!("an opening of {len} bytes is too long")));
+        return Err(io::Error::other(format!("a handshake of {len} bytes is too long")));
     }
     let mut bytes = vec![0; len];
     from.read_exact(&mut bytes).await?;
@@ -114,9 +114,10 @@ pub(crate) async fn read_json<R: AsyncRead + Unpin, T: for<'a> Deserialize<'a>>(
 /// Decodes and re-encodes a handshake request or response, for fuzzing.
 pub async fn read_and_write(mut from: &[u8], is_response: bool) -> io::Result<Vec<u8>> {
     let mut out = Vec::new();
-    match is_response {
-        false => write_json(&mut out, &read_json::<_, Handshake>(&mut from).await?).await?,
-        true => write_json(&mut out, &read_json::<_, HandshakeResponse>(&mut from).await?).await?,
+    if is_response {
+        write_json(&mut out, &read_json::<_, HandshakeResponse>(&mut from).await?).await?
+    } else {
+        write_json(&mut out, &read_json::<_, Handshake>(&mut from).await?).await?
     }
     Ok(out)
 }
@@ -148,7 +149,7 @@ pub fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<(u32, Bytes)>> {
     }
     let crc = u32::from_le_bytes([buffer[4], buffer[5], buffer[6], buffer[7]]);
     if crc32c_concat(&[&buffer[8..FRAME_HEADER_BYTES + len]]) != crc {
-        return Err(io::Error::other("a frame's checksum does not hold"));
+        return Err(io::Error::other("frame checksum mismatch"));
     }
     buffer.advance(8);
     let cell = buffer.get_u32_le();

@@ -159,13 +159,13 @@ mod tests {
 
     #[test]
     fn audit_entries_contain_no_secrets() {
-        let told = |change| describe_command(&Command::Users(change)).expect("it is told of");
+        let describe = |change| describe_command(&Command::Users(change)).expect("it is told of");
         let password = AuthChange::SetPassword("ann".into(), "hash".into());
-        assert_eq!(told(password), ("UserChangePassword", "ann".to_owned()));
-        assert_eq!(told(AuthChange::Enable("secret".into())), ("AuthEnable", String::new()));
+        assert_eq!(describe(password), ("UserChangePassword", "ann".to_owned()));
+        assert_eq!(describe(AuthChange::Enable("secret".into())), ("AuthEnable", String::new()));
         let range = KeyRange { key: "app/".into(), end: "app0".into() };
         let grant = RangeGrant { range, read: true, write: true };
-        let (_, key) = told(AuthChange::GrantPermission("app".into(), grant));
+        let (_, key) = describe(AuthChange::GrantPermission("app".into(), grant));
         assert_eq!(key, "app Read+Write app/..app0");
         assert_eq!(describe_command(&Command::Compact { revision: 1 }), None);
     }

@@ -24,8 +24,8 @@ fn spans_cells_error(cells: &CellDirectory, range: &KeyRange, all: &[u32]) -> Er
     let text = |key: &[u8]| String::from_utf8_lossy(key).escape_debug().to_string();
     let names: Vec<_> = all.iter().map(|number| cells.name(*number)).collect();
     Error::Invalid(format!(
-        "{} to {} lies in the cells {}, each with its own revisions: ask for each cell's keys by \
-         themselves (`synod cell list` has their prefixes)",
+        "{} to {} lies in the cells {}, each with its own revisions: request each cell's keys \
+         separately (`synod cell list` has their prefixes)",
         text(&range.key),
         text(&range.end),
         names.join(" and ")
@@ -221,7 +221,7 @@ pub async fn create(
 fn check_offset(wanted: u32) -> Result<u16> {
     let small = u16::try_from(wanted).ok().filter(|n| u32::from(*n) <= PORT_OFFSET_MAX);
     small.ok_or_else(|| {
-        Error::Invalid(format!("a port offset is at most {PORT_OFFSET_MAX}, and this is {wanted}"))
+        Error::Invalid(format!("port offset {wanted} exceeds the maximum of {PORT_OFFSET_MAX}"))
     })
 }
 
@@ -251,8 +251,8 @@ fn check_ports(cell: &Keyspace, name: &str, offset: u16) -> Result<()> {
     match { wanted }.find(|endpoint| endpoint.1 > u16::MAX.into() || used.contains(endpoint)) {
         None => Ok(()),
         Some((host, port)) => Err(Error::Invalid(format!(
-            "with the port offset {offset} a member would need {host}:{port}, which is taken or no port: \
-             take another number"
+            "with the port offset {offset} a member would need {host}:{port}, which is in use or out of \
+             range: choose another offset"
         ))),
     }
 }
@@ -331,7 +331,7 @@ pub async fn remove(cell: &Keyspace, name: String, with_keys: bool) -> Result<()
     cell.barrier().await?;
     let directory = cell.handle().published().cells().clone();
     if name == directory.name(FIRST_CELL) {
-        return Err(Error::Invalid("cell main has all other keys, and stays".into()));
+        return Err(Error::Invalid("cell main cannot be removed: it holds all other keys".into()));
     }
     let found = directory.iter().find(|cell| cell.name == name);
     // Without a local member the cell cannot be inspected, so only `with_keys` allows removal.
@@ -373,7 +373,7 @@ async fn close(handle: &MemberHandle, cell: &CellInfo, with_keys: bool) -> Resul
     let why = if !published.prepared_txns().is_empty() {
         "transactions over several cells wait for a decision: try again".to_owned()
     } else if !with_keys && !published.page(&all, 1, 0)?.is_empty() {
-        format!("cell {} has keys: delete them first, or say that they may go", cell.name)
+        format!("cell {} has keys: delete them first, or force the removal", cell.name)
     } else {
         return Ok(());
     };

@@ -38,7 +38,9 @@ pub async fn pin_all_cells(first: &Keyspace) -> Result<CellStates> {
             tracing::debug!(count = attempt + 1, "several cells changed while they were sampled");
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        let reason = format!("the cells did not stand still in {ATTEMPTS_MAX} attempts: try again");
+        let reason = format!(
+            "cannot get a consistent view of the cells in {ATTEMPTS_MAX} attempts: try again"
+        );
         Err(Error::Unavailable(reason))
     });
     task.await.map_err(|e| Error::Internal(e.to_string()))?

@@ -52,7 +52,7 @@ impl Delegation {
 fn not_owner_error(e: Error) -> Error {
     match e.kind() {
         ErrorCode::PermissionDenied => {
-            Error::MissingPermission("the session is another user's".into())
+            Error::MissingPermission("the session belongs to another user".into())
         }
         _ => e,
     }

@@ -93,7 +93,7 @@ impl Error {
 
     /// Creates the error for an outcome that does not match its command.
     pub(crate) fn unexpected(outcome: &Outcome) -> Error {
-        Error::Internal(format!("the state answered with something else: {outcome:?}"))
+        Error::Internal(format!("unexpected response from the state machine: {outcome:?}"))
     }
 
     /// Maps a not-found error to [`Error::NoSession`], for an operation attached to `session`.
@@ -124,7 +124,7 @@ impl Error {
                 synod_status(ErrorCode::PermissionDenied, format_args!("permission denied: {why}"))
             }
             Error::NoSession(session) => {
-                let why = format!("there is no session {session:x}: it ended or never was");
+                let why = format!("there is no session {session:x}: it has ended or never existed");
                 synod_status(ErrorCode::NotFound, why)
             }
             Error::Expired => status(ErrorCode::Unknown, "mutex: session is expired"),
@@ -278,8 +278,8 @@ fn state_status(why: StateError) -> ErrorStatus {
         }
         StateError::WrongCell => status(
             ErrorCode::Unavailable,
-            "synod: these keys are not of this cell. If a cell was made or removed just now, try again; locks and \
-             elections are of cell main",
+            "synod: these keys do not belong to this cell. If a cell was just created or removed, try again; locks \
+             and elections belong to cell main",
         ),
         StateError::TooManyPrepared => status(ErrorCode::ResourceExhausted, TOO_MANY_REQUESTS),
     }
@@ -313,21 +313,21 @@ fn cells_status(why: CellsError) -> ErrorStatus {
     match why {
         CellsError::BadName => synod_status(
             ErrorCode::InvalidArgument,
-            "a cell's name is of a-z, 0-9 and -, at most 64, and new",
+            "a cell name must be unused and have at most 64 characters of a-z, 0-9 and -",
         ),
         CellsError::BadPrefix => synod_status(
             ErrorCode::InvalidArgument,
-            "a cell's prefix is not empty, at most 1024 bytes, and not of synod/'s own keys",
+            "a cell prefix must have 1 to 1024 bytes and must not overlap synod/",
         ),
         CellsError::PrefixTaken => {
-            synod_status(ErrorCode::InvalidArgument, "another cell has keys that begin so")
+            synod_status(ErrorCode::InvalidArgument, "the prefix overlaps that of another cell")
         }
         CellsError::PrefixInUse => synod_status(
             ErrorCode::FailedPrecondition,
-            "main has keys that begin so: a cell begins with a prefix that nobody uses",
+            "cell main has keys with this prefix: a new cell needs an unused prefix",
         ),
         CellsError::TooMany => {
-            let why = format!("there are {CELLS_MAX} cells beside main, and no more can be");
+            let why = format!("the limit of {CELLS_MAX} cells besides main is reached");
             synod_status(ErrorCode::ResourceExhausted, why)
         }
         CellsError::NotFound => synod_status(ErrorCode::NotFound, "there is no cell of this name"),

@@ -40,7 +40,7 @@ impl Keyspace {
             Some(OpResult::Delete(deleted, prev)) => Outcome::Delete(deleted, prev),
             Some(OpResult::Txn(inner)) => Outcome::Txn(inner),
             _ => {
-                let why = "a fenced operation was answered with nothing";
+                let why = "a fenced operation returned no response";
                 return Err(Error::Internal(why.into()));
             }
         };

@@ -242,9 +242,8 @@ impl Keyspace {
 
     /// Authorizes and commits a command, and returns its outcome.
     pub async fn commit(&self, command: &Command) -> Result<(Outcome, ResponseMeta)> {
-        let permit = |users: &AuthStore| match users.enabled {
-            true => self.permit_command(users, command),
-            false => Ok(()),
+        let permit = |users: &AuthStore| {
+            if users.enabled { self.permit_command(users, command) } else { Ok(()) }
         };
         self.commit_with_limit(command, self.0.request_bytes_max, permit).await
     }

@@ -30,12 +30,12 @@ pub(crate) fn check_name(cell: &Keyspace, name: &[u8]) -> Result<()> {
         let published = cell.handle().published();
         let other = published.cells().name(other);
         return Err(Error::Invalid(format!(
-            "this name lies in the cell {other}, and locks and elections are of cell main: take one that \
+            "this name lies in the cell {other}, but locks and elections belong to cell main: choose a name that \
              does not begin with that cell's prefix"
         )));
     }
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
-        let why = format!("a lock's name has from 1 to {NAME_BYTES_MAX} bytes");
+        let why = format!("a lock name must have 1 to {NAME_BYTES_MAX} bytes");
         return Err(Error::Invalid(why));
     }
     check_not_reserved(name)
@@ -43,23 +43,25 @@ pub(crate) fn check_name(cell: &Keyspace, name: &[u8]) -> Result<()> {
 
 /// Rejects a lock name or queue key that is reserved for Synod.
 pub(crate) fn check_not_reserved(name: &[u8]) -> Result<()> {
-    match is_reserved(name) {
-        true => Err(Error::Invalid("names below synod/ are Synod's own".into())),
-        false => Ok(()),
+    if is_reserved(name) {
+        Err(Error::Invalid("names below synod/ are reserved".into()))
+    } else {
+        Ok(())
     }
 }
 
 pub(crate) fn check_session(session: i64) -> Result<()> {
     match session {
-        ..=0 => Err(Error::Invalid("a session is needed: Session/Open gives one".into())),
+        ..=0 => Err(Error::Invalid("a session is needed: create one with Session/Open".into())),
         _ => Ok(()),
     }
 }
 
 pub(crate) fn check_owner(owner: &str) -> Result<()> {
-    match owner.len() > OWNER_BYTES_MAX {
-        true => Err(Error::Invalid(format!("an owner has at most {OWNER_BYTES_MAX} bytes"))),
-        false => Ok(()),
+    if owner.len() > OWNER_BYTES_MAX {
+        Err(Error::Invalid(format!("an owner has at most {OWNER_BYTES_MAX} bytes")))
+    } else {
+        Ok(())
     }
 }
 
@@ -128,7 +130,7 @@ async fn acquire_inner(cell: &Keyspace, r: AcquireRequest) -> Result<AcquiredLoc
     check_owner(&r.owner)?;
     let mode = r.mode;
     if mode == Mode::Shared && !r.value.is_empty() {
-        let why = "a candidate of an election, which has a value, cannot share the office";
+        let why = "an election candidate (a request with a value) cannot use shared mode";
         return Err(Error::Invalid(why.into()));
     }
     let record = session::lookup(cell, r.session).await?.unwrap_or_default();
@@ -156,7 +158,7 @@ async fn acquire_inner(cell: &Keyspace, r: AcquireRequest) -> Result<AcquiredLoc
         let cell = cell.clone();
         spawn(async move {
             if let Err(e) = cell.commit_txn(note).await {
-                tracing::debug!(error = %e, "noting since when a lock is held failed");
+                tracing::debug!(error = %e, "cannot record when a lock was acquired");
             }
         });
     }
@@ -188,7 +190,7 @@ async fn wait_with_timeout(
             Err(Error::Expired) => {
                 // Either the session ended or another call withdrew the entry.
                 session::lookup(cell, session).await?;
-                Err(Error::Unavailable("another call gave the place up; ask again".into()))
+                Err(Error::Unavailable("another call cancelled this queue entry; try again".into()))
             }
             done => done,
         }
@@ -203,9 +205,10 @@ async fn wait_with_timeout(
     }
     let name = &ticket.acquisition.entry.name;
     let why = held_message(name, &read(cell, name).await?.0);
-    Err(match in_time {
-        true => Error::LockHeld(why),
-        false => Error::TimedOut(format!("{why}; waited {wait_ms} ms")),
+    Err(if in_time {
+        Error::LockHeld(why)
+    } else {
+        Error::TimedOut(format!("{why}; waited {wait_ms} ms"))
     })
 }
 
@@ -332,7 +335,7 @@ fn held_message(name: &[u8], queue: &[Contender]) -> String {
     let first = holders(queue).next();
     match (first, delaying_guards(queue).next()) {
         (Some(c), _) if c.kv.lease == 0 => format!(
-            "key {:?} holds lock {name:?}, and no lease ends it",
+            "key {:?} holds lock {name:?} and has no lease, so it never expires",
             String::from_utf8_lossy(&c.kv.key)
         ),
         (Some(c), _) => {
@@ -342,7 +345,7 @@ fn held_message(name: &[u8], queue: &[Contender]) -> String {
             format!("lock {name:?} is held by {owner} (session {session:x}, token {token})")
         }
         (None, Some(_)) => format!(
-            "lock {name:?} is closed until the lock-delay of the session that was lost with it is over"
+            "lock {name:?} is unavailable until the lock-delay of its expired holder has passed"
         ),
         (None, None) => format!("lock {name:?} was held a moment ago"),
     }

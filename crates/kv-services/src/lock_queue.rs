@@ -93,8 +93,8 @@ impl QueueTicket {
             self.cell.wait_for_change_or_sync(range.clone(), revision + 1, true).await?;
             let (found, at) = self.cell.read_one(ahead.clone()).await?;
             let (own, _) = self.cell.read_one(self.acquisition.entry.key()).await?;
-            let is_there = own.is_some_and(|kv| kv.create_revision == token);
-            if !is_ahead(found.as_ref(), token) || !is_there {
+            let is_queued = own.is_some_and(|kv| kv.create_revision == token);
+            if !is_ahead(found.as_ref(), token) || !is_queued {
                 return Ok(());
             }
             revision = at.revision;
@@ -106,7 +106,7 @@ impl QueueTicket {
         let (session, name) = (entry.session, String::from_utf8_lossy(&entry.name));
         match step {
             AcquireStep::AlreadyQueued => Err(Error::AlreadyExists(format!(
-                "session {session:x} has a place in the queue of lock {name:?} already, by token {token}"
+                "session {session:x} is already queued for lock {name:?} with token {token}"
             ))),
             AcquireStep::NotCandidate => Err(Error::Precondition(format!(
                 "session {session:x} is no candidate in election {name:?}"
@@ -147,7 +147,9 @@ async fn withdraw_with_retry(cell: Keyspace, txn: TxnRequest) {
     loop {
         match cell.commit_txn(txn.clone()).await {
             Err(e) if e.kind() == ErrorCode::Unavailable && e != STOPPED => {}
-            Err(e) => return tracing::debug!(error = %e, "giving up a place in a queue failed"),
+            Err(e) => {
+                return tracing::debug!(error = %e, "cannot remove an entry from a lock queue");
+            }
             Ok(_) => return,
         }
         tokio::time::sleep(backoff).await;

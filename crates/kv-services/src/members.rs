@@ -137,16 +137,16 @@ async fn commit_change(cell: &Keyspace, change: &Change, commands: Vec<Command>)
 /// protocol, a later committed entry spreads that knowledge. The change stands even if this entry
 /// fails.
 async fn commit_noop(cell: &Keyspace, change: &Change) {
-    let voters_stay =
+    let voters_unchanged =
         change.promote.is_empty() && change.add_voters.is_empty() && change.remove.is_empty();
     // A removed member can no longer propose.
-    if voters_stay || change.remove.contains(&cell.handle().id()) {
+    if voters_unchanged || change.remove.contains(&cell.handle().id()) {
         return;
     }
     let noop = Command::Txn(TxnRequest::default());
     let noop = cell.handle().published().authorize_internal(noop).encode();
     if let Err(e) = cell.handle().propose(WriteRequest::Command(noop)).await {
-        tracing::warn!(error = %Error::from(e), "the members changed, but may not count yet");
+        tracing::warn!(error = %Error::from(e), "the membership change may not have taken effect yet");
     }
 }
 
@@ -245,7 +245,7 @@ fn promote_later(cell: &Keyspace, id: NodeId) {
             }
             match promote(&cell, id.0).await {
                 Ok(()) => {
-                    tracing::info!(member = %id, "a member that was added as a voter is one now")
+                    tracing::info!(member = %id, "promoted a new member to voter")
                 }
                 // Not in sync yet, or no leader: retry with exponential backoff.
                 Err(_) => backoff = PROMOTE_BACKOFF_MAX.min(2 * backoff),

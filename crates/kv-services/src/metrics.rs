@@ -8,13 +8,10 @@ use synod_metrics::{Family, MetricsPage, counter, gauge};
 
 /// The metric families.
 pub const METRICS: &[Family] = &[
-    gauge(
-        "synod_leases",
-        "Leases that there are. A session is one, and one more if it has a lock-delay.",
-    ),
+    gauge("synod_leases", "Number of leases. A session has one, or two if it has a lock-delay."),
     gauge("synod_cell_revision", "The revision of each cell, as this member knows it."),
     gauge("synod_cell_size_bytes", "Logical bytes of each cell's keyspace."),
-    gauge("synod_cell_quota_bytes", "At how many of them it refuses writes; 0: it has no quota."),
+    gauge("synod_cell_quota_bytes", "Quota of each cell in bytes, or 0 if it has none."),
     gauge("synod_cell_has_leader", "Whether a leader of each cell is known."),
     gauge(
         "synod_cell_transactions_prepared",
@@ -22,26 +19,26 @@ pub const METRICS: &[Family] = &[
     ),
     counter(
         "synod_passwords_refused_total",
-        "Passwords that were not taken: wrong, sent during a pause, or while too many of that address waited.",
+        "Rejected logins: wrong password, during a backoff, or too many pending from one address.",
     ),
-    gauge("synod_leader_jobs", "Cells in which this member does a job that only their leaders do."),
-    counter(
-        "synod_leader_jobs_begun_total",
-        "Times that this member began such a job, each time that it leads.",
-    ),
+    gauge("synod_leader_jobs", "Cells in which this member runs a leader-only job."),
+    counter("synod_leader_jobs_begun_total", "Times that this member started a leader-only job."),
     gauge(
         "synod_service_silent_instances",
-        "On a leader: instances of services whose agents are taken to be silent.",
+        "On a leader: service instances whose agents are suspected to have failed.",
     ),
-    counter("synod_service_suspicions_total", "Times that one was, by this member."),
+    counter("synod_service_suspicions_total", "Times that this member suspected an instance."),
     counter("synod_file_registrations_total", "Files and listings given to caches here."),
     counter(
         "synod_file_uncached_total",
-        "Those asked for by caches and not given to keep: a writer waits, or they are ephemeral.",
+        "Reads that could not be cached because a writer is waiting or the node is ephemeral.",
     ),
-    counter("synod_file_invalidations_total", "Caches told here to let something go."),
+    counter("synod_file_invalidations_total", "Cache invalidations sent by this node."),
     counter("synod_file_write_waits_total", "Writes of files here that waited for caches."),
-    counter("synod_file_write_waits_in_vain_total", "Those that gave up."),
+    counter(
+        "synod_file_write_waits_in_vain_total",
+        "File writes that timed out waiting for caches.",
+    ),
 ];
 
 impl Keyspace {

@@ -95,7 +95,7 @@ fn read_pages(published: &PublishedState<HostView>, name: &[u8]) -> Result<Vec<K
         all.extend(found.kvs.into_iter().filter(|kv| is_contender(name, &kv.key)));
         if all.len() > QUEUE_MAX {
             return Err(Error::Exhausted(format!(
-                "more than {QUEUE_MAX} keys stand under {:?}/: it is no lock's queue",
+                "more than {QUEUE_MAX} keys exist under {:?}/, too many for a lock queue",
                 String::from_utf8_lossy(name)
             )));
         }

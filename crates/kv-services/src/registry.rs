@@ -35,7 +35,7 @@ const LOCAL_LIST_BYTES_MAX: usize = 16 << 20;
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn check_length(what: &str, text: &str, max_bytes: usize) -> Result<()> {
-    let too_long = || Error::Invalid(format!("{what} is told in at most {max_bytes} bytes"));
+    let too_long = || Error::Invalid(format!("{what} must have at most {max_bytes} bytes"));
     if text.len() > max_bytes { Err(too_long()) } else { Ok(()) }
 }
 
@@ -144,7 +144,7 @@ pub async fn register(cell: &Keyspace, r: RegisterRequest) -> Result<ResponseMet
 async fn register_inner(cell: &Keyspace, mut r: RegisterRequest) -> Result<ResponseMeta> {
     check_service_name("service", &r.service).map_err(Error::Invalid)?;
     check_service_name("instance", &r.instance).map_err(Error::Invalid)?;
-    check_length("what is wrong", &r.record.why, MESSAGE_BYTES_MAX)?;
+    check_length("the failure reason", &r.record.why, MESSAGE_BYTES_MAX)?;
     check_length("an address", &r.record.address, ADDRESS_BYTES_MAX)?;
     check_length("a version", &r.record.version, VERSION_BYTES_MAX)?;
     r.record.tags.iter().try_for_each(|tag| check_length("a tag", tag, TAG_BYTES_MAX))?;
@@ -153,7 +153,7 @@ async fn register_inner(cell: &Keyspace, mut r: RegisterRequest) -> Result<Respo
     }
     if r.record.needs.len() > DEPENDENCIES_MAX {
         return Err(Error::Invalid(format!(
-            "an instance names at most {DEPENDENCIES_MAX} services as needed"
+            "an instance has at most {DEPENDENCIES_MAX} dependencies"
         )));
     }
     r.record
@@ -219,7 +219,7 @@ async fn report_inner(
     name: &str,
     report: HealthReport,
 ) -> Result<ResponseMeta> {
-    check_length("what is wrong", &report.why, MESSAGE_BYTES_MAX)?;
+    check_length("the failure reason", &report.why, MESSAGE_BYTES_MAX)?;
     let unknown = || Error::NotFound(format!("service {service:?} has no instance {name:?}"));
     let mut found = instance(cell, service, name).await?;
     if found.is_none() {
@@ -243,7 +243,7 @@ pub async fn list(cell: &Keyspace, page: ListRequest) -> Result<InstanceList> {
     let needs = read_permissions(&page.service);
     let list = async {
         if page.limit < 0 {
-            return Err(Error::Invalid("limit is not negative".into()));
+            return Err(Error::Invalid("limit must not be negative".into()));
         }
         cell.barrier().await?;
         read(cell, page).await
@@ -303,7 +303,7 @@ async fn hand_over_inner(
     let put = PutRequest { key, value, lease: before.session, ..PutRequest::default() };
     let (_, asked) = cell.commit(&Command::Put(put)).await.map_err(|e| match e.kind() {
         ErrorCode::NotFound => {
-            Error::Precondition(format!("{} has just ended by itself", before.instance))
+            Error::Precondition(format!("{} has just deregistered", before.instance))
         }
         _ => e,
     })?;
@@ -317,9 +317,9 @@ async fn hand_over_inner(
     drop(guard);
     done.unwrap_or_else(|_| {
         Err(Error::TimedOut(format!(
-            "{} was asked to step down, and {} followed within {timeout:?}",
+            "{} was asked to step down, but {} over within {timeout:?}",
             before.instance,
-            if to.is_empty() { "nobody has".into() } else { format!("{to} has not") },
+            if to.is_empty() { "no instance took".into() } else { format!("{to} did not take") },
         )))
     })
 }
@@ -364,7 +364,7 @@ impl Drop for HandoverGuard<'_> {
         spawn(async move {
             // If this fails, the request ends with the instance's session.
             if let Err(e) = cell.commit_txn(txn).await {
-                tracing::debug!(error = %e, "taking a wish for another instance back failed");
+                tracing::debug!(error = %e, "cannot withdraw a handover request");
             }
         });
     }

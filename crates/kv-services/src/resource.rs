@@ -124,7 +124,7 @@ async fn write(
             }
             Some(_) => {
                 let why =
-                    format!("the session has asked for something else by the same number: {id}");
+                    format!("the session has already used this id for a different request: {id}");
                 return Err(Error::AlreadyExists(why));
             }
             // Serializing plain fields cannot fail.
@@ -160,7 +160,7 @@ async fn wait_for_grant(
         if request.is_none() {
             // Either the session ended or the request was released.
             session::lookup(cell, session).await?;
-            return Err(Error::Unavailable("it was released while it was waited for".into()));
+            return Err(Error::Unavailable("the request was released while it was pending".into()));
         }
         if let Some(kv) = found
             && let Some(held) = decode(&kv)
@@ -198,7 +198,7 @@ impl Drop for RequestGuard<'_> {
         spawn(async move {
             // If this fails, the request ends with its session.
             if let Err(e) = cell.commit_txn(txn).await {
-                tracing::debug!(error = %e, "taking back what a program asked for failed");
+                tracing::debug!(error = %e, "cannot withdraw a resource request");
             }
         });
     }

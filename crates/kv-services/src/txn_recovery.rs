@@ -57,7 +57,7 @@ async fn resolve_orphan(first: MemberHandle, handle: MemberHandle, part: TxnPart
         None => return,
     };
     if let Some(finish) = finish_command(&part, &outcome) {
-        tracing::info!(cell = handle.cell(), "settles a transaction whose driver is gone");
+        tracing::info!(cell = handle.cell(), "resolving a transaction whose coordinator is gone");
         propose(&handle, &finish).await;
     }
 }

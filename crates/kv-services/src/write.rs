@@ -24,7 +24,7 @@ pub struct WriteCredentials {
 fn reserved_key_error(owner: KeyOwner) -> Error {
     Error::Invalid(match owner {
         KeyOwner::Files => format!(
-            "keys below {FILES} are written by Synod's File calls only, or caches would not hear of it"
+            "keys below {FILES} are written by Synod's File calls only, because caches must be invalidated"
         ),
         KeyOwner::Objects => "these keys are written by S3's calls only; nothing was written".into(),
         KeyOwner::Sealing => "only `synod secrets rotate` writes the keyring; nothing was written".into(),
@@ -44,16 +44,15 @@ fn reserved_key_error(owner: KeyOwner) -> Error {
 
 /// Creates the error for a deletion that would remove reserved keys.
 fn reserved_delete_error(files: bool) -> Error {
-    Error::Precondition(match files {
-        true => format!(
+    Error::Precondition(if files {
+        format!(
             "files (keys below {FILES}) are in the range, and only Synod's File calls delete them; nothing \
              was deleted"
-        ),
-        false => {
-            "sessions, what they hold, buckets, znodes, Consul's keys or the keyring are in the range, \
+        )
+    } else {
+        "sessions, what they hold, buckets, znodes, Consul's keys or the keyring are in the range, \
              and only the calls for them end them; nothing was deleted"
-                .into()
-        }
+            .into()
     })
 }
 
@@ -62,7 +61,7 @@ pub(crate) fn reject_reserved(op: &Op) -> Result<()> {
     if affected_reserved(op, false).map_err(reserved_key_error)?.is_empty() {
         return Ok(());
     }
-    let why = "the range that is deleted can hold keys of Synod's own: name a smaller one";
+    let why = "the range to delete may include Synod's reserved keys: use a narrower range";
     Err(Error::Invalid(why.into()))
 }
 
@@ -120,7 +119,7 @@ impl Keyspace {
         match response {
             Some(OpResult::Delete(deleted, prev)) => Ok((Outcome::Delete(deleted, prev), at)),
             Some(OpResult::Txn(inner)) => Ok((Outcome::Txn(inner), at)),
-            _ => Err(Error::Internal("a delete was answered with something else".into())),
+            _ => Err(Error::Internal("unexpected response to a delete".into())),
         }
     }
 
@@ -161,7 +160,7 @@ impl Keyspace {
             Op::Put(put) => Command::Put(put),
             Op::Delete(delete) => Command::Delete(delete),
             Op::Txn(txn) => Command::Txn(txn),
-            Op::Range(_) => return Err(Error::Internal("a read is not agreed on".into())),
+            Op::Range(_) => return Err(Error::Internal("a read cannot be proposed".into())),
         };
         self.commit(&command).await
     }
@@ -182,6 +181,6 @@ mod tests {
         let range = KeyRange { key: "a".into(), end: "t".into() };
         let delete = Op::Delete(DeleteRequest { range, prev_kv: false });
         let refused = reject_reserved(&delete).expect_err("synod/ lies within");
-        assert!(refused.to_string().contains("name a smaller one"), "{refused}");
+        assert!(refused.to_string().contains("use a narrower range"), "{refused}");
     }
 }

@@ -145,19 +145,21 @@ pub async fn open(cell: &Keyspace, timeout_ms: u32, ids: &[AuthId]) -> Result<(S
 
 /// Creates the tree for the first session, once all members support znodes.
 async fn ensure_tree(cell: &Keyspace) -> Result<()> {
-    let is_there = |cell: &Keyspace| -> Result<bool> {
+    let tree_exists = |cell: &Keyspace| -> Result<bool> {
         Ok(TreeView::current(cell).pair(znode_key(b"/"))?.is_some())
     };
-    if is_there(cell)? {
+    if tree_exists(cell)? {
         return Ok(());
     }
     cell.barrier().await?;
-    if is_there(cell)? {
+    if tree_exists(cell)? {
         return Ok(());
     }
     // A member would halt on a command that it does not know.
     if let Some(behind) = cell.handle().outdated_for_znodes().await.first() {
-        return Err(Error::Precondition(format!("ZooKeeper's tree has to wait: {behind}")));
+        return Err(Error::Precondition(format!(
+            "ZooKeeper's tree is not available yet: {behind}"
+        )));
     }
     let nothing = ZnodeWrites { at_ms: unix_ms(), ..ZnodeWrites::default() };
     cell.commit(&Command::Znodes(nothing)).await.map(drop)

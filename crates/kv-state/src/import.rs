@@ -50,9 +50,10 @@ impl StateImporter {
                     .remove(Space::LeaseKeys, records::lease_attachment_key(old.kv.lease, &kv.key));
             }
         }
-        match is_deleted {
-            true => batch.remove(Space::Latest, kv.key),
-            false => self.pair(kv, sub).into_iter().for_each(|(to, k, v)| batch.put(to, k, v)),
+        if is_deleted {
+            batch.remove(Space::Latest, kv.key)
+        } else {
+            self.pair(kv, sub).into_iter().for_each(|(to, k, v)| batch.put(to, k, v))
         }
         Ok(batch)
     }

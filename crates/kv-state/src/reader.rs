@@ -107,9 +107,10 @@ impl<V> PublishedState<V> {
 
     /// Marks an internal command, which needs no user's permission, as authorized.
     pub fn authorize_internal(&self, command: Command) -> Command {
-        match self.users.enabled {
-            true => Command::Checked { revision: self.users.revision, command: Box::new(command) },
-            false => command,
+        if self.users.enabled {
+            Command::Checked { revision: self.users.revision, command: Box::new(command) }
+        } else {
+            command
         }
     }
 

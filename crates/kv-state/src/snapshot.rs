@@ -233,7 +233,7 @@ impl SnapshotReader {
         if self.offset == 0 {
             let available = self.buffer.len().min(MAGIC.len());
             if self.buffer[..available] != MAGIC[..available] {
-                return self.fail("this is no snapshot of Synod, or one of another version");
+                return self.fail("not a Synod snapshot, or one of an unsupported version");
             }
             if available < MAGIC.len() {
                 return Ok(pairs);
@@ -248,7 +248,7 @@ impl SnapshotReader {
             self.offset += length as u64;
         }
         if self.complete && !self.buffer.is_empty() {
-            return self.fail("there is something after its end");
+            return self.fail("it has trailing data");
         }
         Ok(pairs)
     }
@@ -303,10 +303,9 @@ impl SnapshotReader {
                         self.complete = true;
                         Ok(Ok(()))
                     }
-                    Ok(total) => self.fail(format!(
-                        "it ends after {} pairs and says that there are {total}",
-                        self.pairs
-                    )),
+                    Ok(total) => {
+                        self.fail(format!("it ends after {} of {total} pairs", self.pairs))
+                    }
                     Err(malformed) => Ok(Err(malformed)),
                 }
             }

@@ -17,8 +17,8 @@ const BATCH: u64 = 64;
 
 fn main() {
     let args: Vec<String> = std::env::args().collect();
-    let [_, mode, folder, keys] = &args[..] else {
-        eprintln!("usage: measure load|read FOLDER KEYS");
+    let [_, mode, dir, keys] = &args[..] else {
+        eprintln!("usage: measure load|read DIR KEYS");
         std::process::exit(2);
     };
     let keys = keys.parse::<u64>().expect("KEYS is a number").next_multiple_of(BATCH);
@@ -33,7 +33,7 @@ fn main() {
         options.compress = false;
     }
     let started = Instant::now();
-    let store = DiskStore::open(folder, options).expect("it opens");
+    let store = DiskStore::open(dir, options).expect("it opens");
     let mut state = StateMachine::open(store, StateLimits::default()).expect("it opens");
     println!("open: {:?}, revision {}, rss {} MiB", started.elapsed(), state.revision(), rss());
     if mode == "load" {

@@ -35,7 +35,7 @@ impl DiskStore {
     /// Opens the store in directory `root`, creating it if missing.
     pub fn open(root: impl AsRef<Path>, options: DiskOptions) -> Result<DiskStore, StoreError> {
         let root = root.as_ref().to_path_buf();
-        fs::create_dir_all(&root).map_err(|e| io_error("making the folder", &root, &e))?;
+        fs::create_dir_all(&root).map_err(|e| io_error("creating the directory", &root, &e))?;
         let lock = lock(&root)?;
         let number = match read_current(&root)? {
             Some(number) => number,
@@ -77,12 +77,12 @@ impl DiskStore {
 
 fn lock(root: &Path) -> Result<File, StoreError> {
     let path = root.join("LOCK");
-    let file = File::create(&path).map_err(|e| io_error("making the lock file", root, &e))?;
+    let file = File::create(&path).map_err(|e| io_error("creating the lock file", root, &e))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(StoreError {
             message: format!("{} is in use by another process", root.display()),
-            remedy: "stop the other process or choose another data folder",
+            remedy: "stop the other process or choose another data directory",
         }),
         Err(TryLockError::Error(e)) => Err(io_error("locking", root, &e)),
     }
@@ -93,7 +93,8 @@ fn read_current(root: &Path) -> Result<Option<u64>, StoreError> {
     match fs::read_to_string(&path) {
         Ok(text) => {
             let number = text.trim().parse();
-            let bad = |_| StoreError::corrupt(format!("{} holds no number", path.display()));
+            let bad =
+                |_| StoreError::corrupt(format!("{} does not contain a number", path.display()));
             number.map(Some).map_err(bad)
         }
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),

@@ -392,8 +392,8 @@ mod tests {
     /// Holding the lock simulates a slow disk, where syncing the list of tables takes a long time.
     #[test]
     fn reads_and_writes_never_wait_for_tree_lock() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut store = DiskStore::open(folder.path(), DiskOptions::default()).expect("it opens");
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let mut store = DiskStore::open(dir.path(), DiskOptions::default()).expect("it opens");
         let put = |store: &mut DiskStore, key: &'static str| {
             let mut batch = StoreBatch::default();
             batch.put(Space::Latest, key, "value");

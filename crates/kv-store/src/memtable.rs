@@ -265,12 +265,11 @@ impl MemtableScan<'_> {
             let maps = self.memtable.read_merged(self.space);
             let map = &maps.all[self.space as usize].sorted;
             let (from, to) = (&self.from, self.to.as_deref());
-            let mut pairs: Box<dyn Iterator<Item = &(Bytes, Slot)>> = match self.reverse {
-                true => Box::new(map.descend(to).take_while(|(key, _)| key >= from)),
-                false => {
-                    let pairs = map.ascend(from, self.from_exclusive);
-                    Box::new(pairs.take_while(|(key, _)| to.is_none_or(|to| &key[..] < to)))
-                }
+            let mut pairs: Box<dyn Iterator<Item = &(Bytes, Slot)>> = if self.reverse {
+                Box::new(map.descend(to).take_while(|(key, _)| key >= from))
+            } else {
+                let pairs = map.ascend(from, self.from_exclusive);
+                Box::new(pairs.take_while(|(key, _)| to.is_none_or(|to| &key[..] < to)))
             };
             while examined < self.size {
                 let Some((key, slot)) = pairs.next() else {

@@ -5,7 +5,7 @@ use synod_kv_store::{DiskOptions, DiskStore};
 use tempfile::TempDir;
 
 struct Disk {
-    folder: TempDir,
+    dir: TempDir,
     options: DiskOptions,
 }
 
@@ -13,19 +13,19 @@ impl StoreFixture for Disk {
     type Store = DiskStore;
 
     fn create(&mut self) -> DiskStore {
-        self.folder = tempfile::tempdir().expect("a folder");
-        DiskStore::open(self.folder.path(), self.options).expect("it opens")
+        self.dir = tempfile::tempdir().expect("a temporary directory");
+        DiskStore::open(self.dir.path(), self.options).expect("it opens")
     }
 
     fn crash(&mut self, store: DiskStore) -> DiskStore {
         // Dropping the store loses in-memory data, as a crash would.
         drop(store);
-        DiskStore::open(self.folder.path(), self.options).expect("it opens again")
+        DiskStore::open(self.dir.path(), self.options).expect("it opens again")
     }
 }
 
 fn conforms(options: DiskOptions) {
-    run(&mut Disk { folder: tempfile::tempdir().expect("a folder"), options });
+    run(&mut Disk { dir: tempfile::tempdir().expect("a temporary directory"), options });
 }
 
 #[test]
@@ -41,22 +41,21 @@ fn conforms_with_tiny_memtables() {
 
 #[test]
 fn directory_is_locked_while_open() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let first = DiskStore::open(folder.path(), DiskOptions::default()).expect("it opens");
-    let second = DiskStore::open(folder.path(), DiskOptions::default());
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let first = DiskStore::open(dir.path(), DiskOptions::default()).expect("it opens");
+    let second = DiskStore::open(dir.path(), DiskOptions::default());
     let error = second.err().expect("it is in use").to_string();
     assert!(error.contains("in use") && error.contains("stop the other"), "{error}");
     drop(first);
-    DiskStore::open(folder.path(), DiskOptions::default()).expect("it is free again");
+    DiskStore::open(dir.path(), DiskOptions::default()).expect("it is free again");
 }
 
 #[test]
 fn missing_current_file_deletes_no_generation() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let generation = folder.path().join("generation-7");
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let generation = dir.path().join("generation-7");
     std::fs::create_dir(&generation).expect("a directory");
-    let error =
-        DiskStore::open(folder.path(), DiskOptions::default()).err().expect("it is refused");
+    let error = DiskStore::open(dir.path(), DiskOptions::default()).err().expect("it is refused");
     assert!(error.is_corruption() && error.to_string().contains("CURRENT is missing"), "{error}");
     assert!(generation.exists());
 }

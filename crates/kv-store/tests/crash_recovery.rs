@@ -31,9 +31,9 @@ fn command(rng: &mut Rng, revision: i64) -> Command {
     }
 }
 
-fn open(folder: &std::path::Path) -> StateMachine<DiskStore> {
+fn open(dir: &std::path::Path) -> StateMachine<DiskStore> {
     let options = DiskOptions { memtable_bytes: 32 << 10, ..DiskOptions::default() };
-    let store = DiskStore::open(folder, options).expect("it opens");
+    let store = DiskStore::open(dir, options).expect("it opens");
     StateMachine::open(store, StateLimits::default()).expect("it opens")
 }
 
@@ -43,10 +43,10 @@ fn hash<S: Store>(state: &StateMachine<S>) -> u32 {
 
 #[test]
 fn replay_after_crash_matches_memory_store() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let mut rng = Rng::new(11);
     let mut memory = StateMachine::open(MemStore::new(), StateLimits::default()).expect("it opens");
-    let mut disk = open(folder.path());
+    let mut disk = open(dir.path());
     let mut log: Vec<Command> = Vec::new();
     for round in 0..60 {
         for _ in 0..rng.below(60) {
@@ -65,7 +65,7 @@ fn replay_after_crash_matches_memory_store() {
         }
         if round % 6 == 5 {
             drop(disk);
-            disk = open(folder.path());
+            disk = open(dir.path());
             for index in disk.applied() + 1..=log.len() as u64 {
                 let command = &log[index as usize - 1];
                 let _ = disk.apply(index, 1, command).expect("it works");
@@ -102,8 +102,8 @@ fn installs(memory: &StateMachine<MemStore>, disk: &mut StateMachine<DiskStore>)
 /// After a large deletion, many tombstones precede the next key until they are compacted.
 #[test]
 fn bounded_reads_do_not_scan_all_tombstones() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let store = DiskStore::open(folder.path(), DiskOptions::default()).expect("it opens");
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let store = DiskStore::open(dir.path(), DiskOptions::default()).expect("it opens");
     let mut state = StateMachine::open(store, StateLimits::default()).expect("it opens");
     let mut index = 0;
     let mut apply = |state: &mut StateMachine<DiskStore>, command: Command| {
@@ -143,9 +143,9 @@ fn bytes_read() -> u64 {
 fn lookup_reads_few_blocks_when_indexes_exceed_cache() {
     const KEYS: u64 = 100_000;
     const LOOKUPS: u64 = 200;
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let options = DiskOptions { cache_bytes: 64 << 10, ..DiskOptions::default() };
-    let mut store = DiskStore::open(folder.path(), options).expect("it opens");
+    let mut store = DiskStore::open(dir.path(), options).expect("it opens");
     for turn in 0..5 {
         let mut batch = StoreBatch::default();
         for n in (turn..KEYS).step_by(5) {
@@ -158,7 +158,7 @@ fn lookup_reads_few_blocks_when_indexes_exceed_cache() {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
     drop(store);
-    let view = DiskStore::open(folder.path(), options).expect("it opens").view();
+    let view = DiskStore::open(dir.path(), options).expect("it opens").view();
     let (mut rng, before) = (Rng::new(5), bytes_read());
     for _ in 0..LOOKUPS {
         let key = format!("{:08}", rng.below(KEYS));

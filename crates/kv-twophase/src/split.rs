@@ -40,10 +40,10 @@ impl fmt::Display for SplitError {
                 text(&range.end)
             ),
             SplitError::TooManyCells(n) => {
-                write!(f, "it lies in {n} cells, and {CELLS_PER_TXN_MAX} are the most")
+                write!(f, "it spans {n} cells, and the limit is {CELLS_PER_TXN_MAX}")
             }
             SplitError::PastRevision => f.write_str(
-                "it reads an old revision: over several cells only the present can be read",
+                "it reads an old revision: a cross-cell transaction can read only the current revision",
             ),
             SplitError::ReadsOwnWrites(range) => write!(
                 f,

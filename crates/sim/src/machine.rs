@@ -280,9 +280,12 @@ impl Machine {
         let store = self.store.take().unwrap_or_default();
         let limits_of_state = StateLimits { lease_ttl_min: TTL_MIN };
         let rotten = self.rot.is_set();
-        let other = |e: &dyn std::fmt::Display| match rotten {
-            true => StartError::CorruptState(e.to_string()),
-            false => StartError::Other(e.to_string()),
+        let other = |e: &dyn std::fmt::Display| {
+            if rotten {
+                StartError::CorruptState(e.to_string())
+            } else {
+                StartError::Other(e.to_string())
+            }
         };
         let mut state = StateMachine::open(store, limits_of_state).map_err(|e| other(&e))?;
         let mut snapshot = SnapshotMeta::default();

@@ -126,7 +126,7 @@ fn check_liveness(world: &mut World, what: &'static str) -> Result<(), RuleViola
     let end = world.now + QUIESCE_US;
     let clients: Vec<u64> =
         world.clients.iter().map(|c| c.answered + REQUESTS_AFTER_FAULTS).collect();
-    let filers: Vec<(u64, u64)> = world
+    let file_counts: Vec<(u64, u64)> = world
         .file_clients
         .iter()
         .map(|f| (f.answered + REQUESTS_AFTER_FAULTS, f.written + REQUESTS_AFTER_FAULTS))
@@ -139,9 +139,9 @@ fn check_liveness(world: &mut World, what: &'static str) -> Result<(), RuleViola
             client.stopped = short && served;
             all &= served;
         }
-        for (filer, (answered, written)) in world.file_clients.iter_mut().zip(&filers) {
-            let served = filer.answered >= *answered && filer.written >= *written;
-            filer.stopped = short && served;
+        for (file_client, (answered, written)) in world.file_clients.iter_mut().zip(&file_counts) {
+            let served = file_client.answered >= *answered && file_client.written >= *written;
+            file_client.stopped = short && served;
             all &= served;
         }
         if all {

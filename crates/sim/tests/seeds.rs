@@ -140,18 +140,18 @@ fn sessions_outlive_jeopardy() {
 /// The rarer faults must occur and be handled, or their runs test nothing.
 #[test]
 fn disk_corruption_and_upgrade_faults_are_exercised() {
-    let mut told = [("refuses to start", 0), ("stops: ", 0), ("is of another release", 0)];
+    let mut occurrences = [("refuses to start", 0), ("stops: ", 0), ("is of another release", 0)];
     for seed in 0..30 {
         let faults = "astray,state-rot,upgrade,crash".parse().expect("kinds of fault");
         let scenario = Scenario { faults, ..Scenario::from_seed(Protocol::Raft, 3, seed) };
         let (report, lines, _) = run_traced(&scenario, 0, 0);
         assert_eq!(report.violation, None, "seed {seed}");
-        for (what, times) in &mut told {
+        for (what, times) in &mut occurrences {
             *times += lines.iter().filter(|line| line.contains(*what)).count();
         }
     }
-    println!("{told:?}");
-    assert!(told.iter().all(|(_, times)| *times > 5), "{told:?}");
+    println!("{occurrences:?}");
+    assert!(occurrences.iter().all(|(_, times)| *times > 5), "{occurrences:?}");
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn diagrams_show_faults_and_commits() {
 /// Members, including leaders, are removed and rejoin. Repeating a run gives the same trace.
 #[test]
 fn members_are_removed_and_rejoin() {
-    let mut told = [0; 3];
+    let mut occurrences = [0; 3];
     let words = ["is to be removed", "whoever leads is removed", "will take its place"];
     for protocol in [Protocol::Raft, Protocol::Paxos, Protocol::Zab] {
         for seed in 0..number("SYNOD_SEEDS").unwrap_or(12) {
@@ -199,7 +199,7 @@ fn members_are_removed_and_rejoin() {
             let scenario = Scenario { faults, ..Scenario::from_seed(protocol, nodes, seed) };
             let (report, lines, _) = run_traced(&scenario, 0, 0);
             assert_eq!(report.violation, None, "{}", scenario.command());
-            for (what, times) in words.iter().zip(&mut told) {
+            for (what, times) in words.iter().zip(&mut occurrences) {
                 *times += lines.iter().filter(|line| line.contains(what)).count();
             }
             if seed == 0 {
@@ -207,8 +207,8 @@ fn members_are_removed_and_rejoin() {
             }
         }
     }
-    println!("{told:?}");
-    assert!(told.iter().all(|times| *times > 5), "{told:?}");
+    println!("{occurrences:?}");
+    assert!(occurrences.iter().all(|times| *times > 5), "{occurrences:?}");
 }
 
 /// A member with an old copy of its data is distinguished from one that only lags, and rejoins like
@@ -236,16 +236,16 @@ fn member_with_rolled_back_data_is_detected() {
 #[test]
 fn connection_faults_occur_in_selected_seeds() {
     let words = ["closes", "is reached, for", "a chain from", "the only one that the others"];
-    let mut told = [0; 4];
+    let mut occurrences = [0; 4];
     for seed in (0..60).filter(|seed| matches!(seed % 13, 0 | 1 | 2 | 5)) {
         let scenario = Scenario::from_seed(Protocol::Paxos, 5, seed);
         let lines = run_traced(&scenario, 0, 0).1;
-        for (what, times) in words.iter().zip(&mut told) {
+        for (what, times) in words.iter().zip(&mut occurrences) {
             *times += lines.iter().filter(|line| line.contains(what)).count();
         }
     }
-    println!("{told:?}");
-    assert!(told.iter().all(|times| *times > 1), "{told:?}");
+    println!("{occurrences:?}");
+    assert!(occurrences.iter().all(|times| *times > 1), "{occurrences:?}");
 }
 
 /// From three machines to five and back, or from five to seven.

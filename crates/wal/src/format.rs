@@ -84,7 +84,7 @@ impl SegmentHeader {
             return Ok(None);
         }
         let version = u32_at(b, 8);
-        let writer = b[40..40 + WRITER_LEN].try_into().expect("as many bytes");
+        let writer = b[40..40 + WRITER_LEN].try_into().expect("the slice has the requested length");
         if !(VERSION_OLDEST..=VERSION).contains(&version) {
             return Err(UnknownVersion {
                 version,

@@ -210,8 +210,7 @@ impl<D: Disk> Journal<D> {
         file: String,
     ) -> Result<(), JournalError> {
         if !last || self.mark.has_reached(segment) {
-            let reason =
-                "the header cannot be read, and something behind it was acknowledged".into();
+            let reason = "the header is unreadable, and later records were acknowledged".into();
             return Err(JournalError::Corrupt { file, offset: 0, reason });
         }
         let bytes = self.disk.read(&file).map_err(io_error("reading", &file))?;

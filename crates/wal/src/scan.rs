@@ -106,7 +106,7 @@ pub fn scan_segment(file: &[u8]) -> Result<SegmentScan, UnknownVersion> {
     if (file.len() as u64) < whole
         && matches!(scan.tail, SegmentTail::Clean | SegmentTail::Torn { .. })
     {
-        let reason = format!("the file ends here, and was of {whole} bytes");
+        let reason = format!("the file is truncated here; it had {whole} bytes");
         scan.tail = SegmentTail::Corrupt { offset: file.len() as u64, reason };
     }
     Ok(scan)
@@ -164,7 +164,7 @@ fn classify_tail(sectors: &Sectors, segment_id: SegmentId, scan: &SegmentScan) -
         };
         if raw.batch > scan.next_batch {
             let reason = format!(
-                "batch {} cannot be read but batch {} behind it can",
+                "batch {} is unreadable, but the later batch {} is intact",
                 scan.next_batch, raw.batch
             );
             return damaged(scan.end, reason);
@@ -180,9 +180,10 @@ fn classify_tail(sectors: &Sectors, segment_id: SegmentId, scan: &SegmentScan) -
     // Check every sector, not just the first. A leftover sector would look like part of the next
     // batch with this number.
     let begun = sectors.any_written(scan.end, scan.next_batch);
-    match has_fragments || begun {
-        true => SegmentTail::Torn { offset: physical_offset(scan.end) as u64 },
-        false => SegmentTail::Clean,
+    if has_fragments || begun {
+        SegmentTail::Torn { offset: physical_offset(scan.end) as u64 }
+    } else {
+        SegmentTail::Clean
     }
 }
 

@@ -40,10 +40,7 @@ impl SegmentMark {
             && bytes.starts_with(MAGIC)
             && crc32c_concat(&[&bytes[..MARK_BYTES - 4]]) == u32_at(bytes, MARK_BYTES - 4);
         if !is_valid {
-            return Err(corruption_error(
-                MARK_FILE.into(),
-                "it does not say what segments there are",
-            ));
+            return Err(corruption_error(MARK_FILE.into(), "the list of segments is unreadable"));
         }
         Ok(SegmentMark {
             node: u64_at(bytes, 8),
@@ -141,8 +138,5 @@ fn corruption_error(file: String, what: &str) -> JournalError {
 }
 
 fn missing_segment_error(segment: u64) -> JournalError {
-    corruption_error(
-        segment_name(segment),
-        "the segment is gone, and something in it was acknowledged",
-    )
+    corruption_error(segment_name(segment), "the segment is missing and held acknowledged records")
 }

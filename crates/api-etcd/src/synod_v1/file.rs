@@ -20,9 +20,10 @@ fn optional_sequencer(text: &str) -> Result<Option<Sequencer>, Status> {
 }
 
 fn registration_from_proto(r: v1::FileRegistration) -> Result<Registration, Status> {
-    let object = match r.children {
-        true => file::path(&r.path).map(CacheKey::children),
-        false => file::node_path(&r.path).map(CacheKey::contents),
+    let object = if r.children {
+        file::path(&r.path).map(CacheKey::children)
+    } else {
+        file::node_path(&r.path).map(CacheKey::contents)
     };
     Ok(Registration { object: object.map_err(error::to_status)?, revision: r.registered })
 }
@@ -112,7 +113,7 @@ impl File for EtcdApi {
             (true, 0) => Expect::Absent,
             (false, generation) if generation > 0 => Expect::Generation(generation),
             _ => {
-                let why = "synod: either a generation (above 0) is expected, or no node";
+                let why = "synod: expect either a positive generation or an absent node, not both";
                 return Err(Status::invalid_argument(why));
             }
         };
@@ -140,7 +141,7 @@ impl File for EtcdApi {
         let expect = match r.generation {
             0 => Expect::Anything,
             generation if generation > 0 => Expect::Generation(generation),
-            _ => return Err(Status::invalid_argument("synod: a generation is above 0")),
+            _ => return Err(Status::invalid_argument("synod: the generation must be positive")),
         };
         let (path, sequencer, wait_ms) = (r.path, optional_sequencer(&r.sequencer)?, r.wait_ms);
         let delete = DeleteFileRequest { path, expect, sequencer, wait_ms };

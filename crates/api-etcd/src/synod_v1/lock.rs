@@ -13,7 +13,7 @@ fn mode_from_proto(mode: i32) -> Result<Mode, Status> {
     match v1::LockMode::try_from(mode) {
         Ok(v1::LockMode::Exclusive) => Ok(Mode::Exclusive),
         Ok(v1::LockMode::Shared) => Ok(Mode::Shared),
-        Err(_) => Err(Status::invalid_argument(format!("synod: there is no lock mode {mode}"))),
+        Err(_) => Err(Status::invalid_argument(format!("synod: unknown lock mode {mode}"))),
     }
 }
 

@@ -16,7 +16,7 @@ const DEFAULT_QUEUE: &str = "default";
 const DEFAULT_PRIORITY: u32 = 50;
 
 fn parse_port(port: u32) -> Result<Option<u16>, Status> {
-    let bad = |_| Status::invalid_argument(format!("synod: there is no port {port}"));
+    let bad = |_| Status::invalid_argument(format!("synod: invalid port {port}"));
     Ok(Some(u16::try_from(port).map_err(bad)?).filter(|port| *port > 0))
 }
 

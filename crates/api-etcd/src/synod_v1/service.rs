@@ -16,13 +16,13 @@ fn register_from_proto(r: v1::ServiceRegisterRequest) -> Result<RegisterRequest,
     let mode = match v1::ServiceMode::try_from(r.mode) {
         Ok(v1::ServiceMode::ActivePassive) => ServiceMode::ActivePassive,
         Ok(v1::ServiceMode::ActiveActive) => ServiceMode::ActiveActive,
-        Err(_) => return Err(invalid_argument(format!("there is no service mode {}", r.mode))),
+        Err(_) => return Err(invalid_argument(format!("unknown service mode {}", r.mode))),
     };
     let healthy = match v1::InstanceHealth::try_from(r.health) {
         Ok(v1::InstanceHealth::NotChecked) => None,
         Ok(v1::InstanceHealth::Healthy) => Some(true),
         Ok(v1::InstanceHealth::Failing) => Some(false),
-        Err(_) => return Err(invalid_argument(format!("there is no health {}", r.health))),
+        Err(_) => return Err(invalid_argument(format!("unknown health status {}", r.health))),
     };
     let record = InstanceRecord {
         address: r.address,

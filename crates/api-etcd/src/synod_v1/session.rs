@@ -1,6 +1,6 @@
 //! Sessions.
 
-use super::ResponseStream as Told;
+use super::ResponseStream;
 use crate::grpc::{MessageReader, PolledResponses};
 use crate::handler::EtcdApi;
 use crate::lease::MAX_PENDING_RENEWALS;
@@ -130,7 +130,7 @@ impl Session for EtcdApi {
         Ok(Response::new(v1::SessionOpenResponse { header, session, ttl_s }))
     }
 
-    type KeepAliveStream = Told<v1::SessionKeepAliveResponse>;
+    type KeepAliveStream = ResponseStream<v1::SessionKeepAliveResponse>;
 
     async fn keep_alive(
         &self,

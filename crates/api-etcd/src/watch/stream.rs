@@ -313,7 +313,7 @@ impl WatchStream {
             let cell = |api: &EtcdApi| api.handle().cell();
             match self.api.route_range(&watch.range) {
                 Ok(other) if cell(other.as_ref().unwrap_or(&self.api)) == cell(&watch.api) => {}
-                Ok(_) => gone.push((*id, "synod: the keys lie in another cell now".to_owned())),
+                Ok(_) => gone.push((*id, "synod: the keys have moved to another cell".to_owned())),
                 Err(reason) => gone.push((*id, reason.message().to_owned())),
             }
         }

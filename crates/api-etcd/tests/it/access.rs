@@ -245,8 +245,8 @@ impl Caller {
         let mut caller = Caller { name, channel, token: None, session: "1".into() };
         if !name.is_empty() {
             let login = json!({"name": name, "password": name});
-            let told = caller.must("etcdserverpb.Auth", "Authenticate", login).await;
-            caller.token = told["token"].as_str().map(str::to_owned);
+            let received = caller.must("etcdserverpb.Auth", "Authenticate", login).await;
+            caller.token = received["token"].as_str().map(str::to_owned);
             let opened = caller.must("synod.v1.Session", "Open", json!({"ttl_s": 600})).await;
             caller.session = opened["session"].as_str().expect("a session").to_owned();
         }
@@ -267,13 +267,12 @@ impl Caller {
         let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
         let path = path.parse().expect("a path");
         let mut grpc = tonic::client::Grpc::new(self.channel.clone());
-        grpc.ready().await.expect("the door answers");
-        let answers = match method.is_client_streaming() {
-            true => {
-                let open = tokio_stream::StreamExt::chain(once, tokio_stream::pending());
-                grpc.streaming(self.asking(open), path, Raw).await
-            }
-            false => grpc.streaming(self.asking(once), path, Raw).await,
+        grpc.ready().await.expect("the server responds");
+        let answers = if method.is_client_streaming() {
+            let open = tokio_stream::StreamExt::chain(once, tokio_stream::pending());
+            grpc.streaming(self.asking(open), path, Raw).await
+        } else {
+            grpc.streaming(self.asking(once), path, Raw).await
         };
         answers.map(Response::into_inner)
     }
@@ -288,7 +287,7 @@ impl Caller {
         let method = method_of(service, method);
         let answer = async { self.open(&method, request).await?.message().await };
         let Ok(answer) = tokio::time::timeout(BEGUN_AFTER, answer).await else { return Ok(None) };
-        Ok(answer?.map(|bytes| told(&method, bytes)))
+        Ok(answer?.map(|bytes| received(&method, bytes)))
     }
 
     /// Returns all responses and the reason the stream ended.
@@ -301,7 +300,7 @@ impl Caller {
         let mut all = Vec::new();
         loop {
             match answers.message().await {
-                Ok(Some(bytes)) => all.push(told(&method, bytes)),
+                Ok(Some(bytes)) => all.push(received(&method, bytes)),
                 Ok(None) => return (all, String::new()),
                 Err(e) => return (all, e.message().to_owned()),
             }
@@ -340,7 +339,7 @@ impl Caller {
     }
 }
 
-fn told(method: &MethodDescriptor, answer: Bytes) -> Value {
+fn received(method: &MethodDescriptor, answer: Bytes) -> Value {
     let message = DynamicMessage::decode(method.output(), answer).expect("an answer");
     serde_json::to_value(message).expect("JSON")
 }
@@ -422,9 +421,10 @@ async fn every_call_requires_its_declared_permission() {
         let refuses = async |who: &Caller| who.is_refused(service, method, &request).await;
         // Root's call may change what the others are allowed.
         let (by_nobody, by_less) = tokio::join!(refuses(&nobody), refuses(&less));
-        let (by_enough, by_root) = match leased || needs == Root {
-            true => (refuses(&enough).await, refuses(&root).await),
-            false => tokio::join!(refuses(&enough), refuses(&root)),
+        let (by_enough, by_root) = if leased || needs == Root {
+            (refuses(&enough).await, refuses(&root).await)
+        } else {
+            tokio::join!(refuses(&enough), refuses(&root))
         };
         let too_little = !matches!(needs, Nothing | User);
         let expected = [needs != Nothing, too_little, needs == Root, false];
@@ -470,8 +470,8 @@ async fn sessions_are_owned_and_revocation_ends_streams() {
     }
     // Fenced writes and reads of service keys use the caller's own permissions.
     ann.must("synod.v1.File", "Set", json!({"path": "x", "sequencer": held["sequencer"]})).await;
-    let offices = json!({"key": b("synod/office/"), "range_end": b("synod/office0")});
-    ann.must("etcdserverpb.KV", "Range", offices).await;
+    let leader_keys = json!({"key": b("synod/office/"), "range_end": b("synod/office0")});
+    ann.must("etcdserverpb.KV", "Range", leader_keys).await;
 
     let files = json!({"path": ""});
     let list = || {
@@ -479,10 +479,10 @@ async fn sessions_are_owned_and_revocation_ends_streams() {
         let (node, files) = (&node, files.to_string());
         async move { node.post("/synod/v1/file/list", &headers, &files).await }
     };
-    let (code, told) = list().await;
-    assert!(code == 200 && told.contains("\"x\""), "{code} {told}");
+    let (code, received) = list().await;
+    assert!(code == 200 && received.contains("\"x\""), "{code} {received}");
     let watch = json!({"create_request": {"key": b("app/"), "range_end": b("app0")}});
-    let (events, offices, watches, ()) = tokio::join!(
+    let (events, leader_keys, watches, ()) = tokio::join!(
         bob.hear("synod.v1.File", "Events", json!({"path": "x"})),
         bob.hear("synod.v1.Election", "Observe", json!({"name": b("app/x")})),
         bob.hear("etcdserverpb.Watch", "Watch", watch),
@@ -494,9 +494,12 @@ async fn sessions_are_owned_and_revocation_ends_streams() {
             ann.must("etcdserverpb.KV", "Put", json!({"key": b("app/secret")})).await;
         }
     );
-    for (told, why) in [events, offices, watches] {
+    for (received, why) in [events, leader_keys, watches] {
         assert!(why.contains("permission denied"), "{why}");
-        assert!(!told.is_empty() && !format!("{told:?}").contains(&b("app/secret")), "{told:?}");
+        assert!(
+            !received.is_empty() && !format!("{received:?}").contains(&b("app/secret")),
+            "{received:?}"
+        );
     }
     assert_eq!(list().await.0, 403);
 }
@@ -505,7 +508,7 @@ async fn sessions_are_owned_and_revocation_ends_streams() {
 async fn log_in(node: &Node, from: [u8; 4], user: &str, password: &str) -> u16 {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.bind((from, 0).into()).expect("an address of this machine");
-    let mut stream = socket.connect(node.address()).await.expect("the door answers");
+    let mut stream = socket.connect(node.address()).await.expect("the server responds");
     let basic = b(&format!("{user}:{password}"));
     let request = format!(
         "POST /v3/cluster/member/list HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\

@@ -74,7 +74,10 @@ async fn abandoned_call_is_counted_as_canceled() {
     // The call was also slow, and is logged with the client's trace ID.
     assert_eq!(series(&node, "synod_slow_requests_total").await, Some(1.0));
     let (_, events) = node.http("GET", "/synod/events", "").await;
-    let told = events.lines().find(|l| l.contains("slow request")).expect("an event");
-    assert!(told.contains("/etcdserverpb.KV/Put took 0.") && told.contains("(Canceled)"), "{told}");
-    assert!(told.ends_with("trace_id=4bf92f3577b34da6a3ce929d0e0e4736"), "{told}");
+    let logged = events.lines().find(|l| l.contains("slow request")).expect("an event");
+    assert!(
+        logged.contains("/etcdserverpb.KV/Put took 0.") && logged.contains("(Canceled)"),
+        "{logged}"
+    );
+    assert!(logged.ends_with("trace_id=4bf92f3577b34da6a3ce929d0e0e4736"), "{logged}");
 }

@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-struct Doors {
+struct Clients {
     sessions: SessionClient<Channel>,
     elections: ElectionClient<Channel>,
     etcd: EtcdClient<Channel>,
@@ -27,13 +27,13 @@ struct Doors {
 
 type Campaign = JoinHandle<Result<v1::ElectionCampaignResponse, Status>>;
 
-impl Doors {
-    async fn open() -> Doors {
+impl Clients {
+    async fn open() -> Clients {
         let plan = Plan::alone();
         let node = plan.start().await;
         node.ready().await;
         let channel = node.channel().await;
-        Doors {
+        Clients {
             sessions: SessionClient::new(channel.clone()),
             elections: ElectionClient::new(channel.clone()),
             etcd: EtcdClient::new(channel.clone()),
@@ -92,64 +92,64 @@ fn refused<T: std::fmt::Debug>(done: Result<T, Status>, code: Code, words: &str)
 
 #[tokio::test(flavor = "multi_thread")]
 async fn best_healthy_candidate_wins_vacant_leadership() {
-    let mut doors = Doors::open().await;
+    let mut clients = Clients::open().await;
     let mut sessions = Vec::new();
     for name in ["first", "low", "high", "failing", "high too"] {
-        sessions.push(doors.session(name, 60, 0).await);
+        sessions.push(clients.session(name, 60, 0).await);
     }
     let [first, low, high, failing, high_too] = sessions[..] else { panic!("five") };
-    doors.stand(first, 0, false).await;
-    let first = elected(doors.campaign(first)).await;
+    clients.stand(first, 0, false).await;
+    let first = elected(clients.campaign(first)).await;
     for (session, priority, fails) in
         [(low, 1, false), (high, 5, false), (failing, 9, true), (high_too, 5, false)]
     {
-        doors.stand(session, priority, fails).await;
+        clients.stand(session, priority, fails).await;
     }
-    let waiting = [low, high, failing, high_too].map(|s| (s, doors.campaign(s)));
-    let seen = doors.seen().await;
+    let waiting = [low, high, failing, high_too].map(|s| (s, clients.campaign(s)));
+    let seen = clients.seen().await;
     let order: Vec<i64> = seen.candidates.iter().map(|c| c.session).collect();
     assert_eq!(order[..3], [high, high_too, low], "{seen:?}");
     assert_eq!(seen.leader.expect("a leader").token, first.token);
     tokio::time::sleep(Duration::from_millis(200)).await;
-    assert!(waiting.iter().all(|(_, c)| !c.is_finished()), "the office is not free");
+    assert!(waiting.iter().all(|(_, c)| !c.is_finished()), "the leader has not resigned");
 
     let [low, high, failing, high_too] = waiting;
-    doors.resign(&first.sequencer).await.expect("it led");
+    clients.resign(&first.sequencer).await.expect("it led");
     let second = elected(high.1).await;
     assert!(second.token > first.token);
-    refused(doors.resign(&first.sequencer).await, Code::FailedPrecondition, "stale");
+    refused(clients.resign(&first.sequencer).await, Code::FailedPrecondition, "stale");
     // The failing candidate recovers and now ranks first.
-    doors.stand(failing.0, 9, false).await;
-    doors.resign(&second.sequencer).await.expect("it led");
+    clients.stand(failing.0, 9, false).await;
+    clients.resign(&second.sequencer).await.expect("it led");
     let third = elected(failing.1).await;
     assert!(!high_too.1.is_finished() && !low.1.is_finished());
     // The best remaining candidate replaces a lost leader.
     let close = v1::SessionCloseRequest { session: failing.0 };
-    doors.sessions.close(close).await.expect("closed");
+    clients.sessions.close(close).await.expect("closed");
     let fourth = elected(high_too.1).await;
     assert!(fourth.token > third.token);
     let withdraw = v1::ElectionWithdrawRequest { name: "boss".into(), session: low.0 };
-    doors.elections.withdraw(withdraw).await.expect("an answer");
+    clients.elections.withdraw(withdraw).await.expect("an answer");
     refused(low.1.await.expect("the task"), Code::FailedPrecondition, "is no candidate");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_proclaims_and_retried_campaign_keeps_leadership() {
-    let mut doors = Doors::open().await;
-    let a = doors.session("a", 60, 30).await;
-    refused(doors.campaign(a).await.expect("the task"), Code::FailedPrecondition, "no candidate");
-    doors.stand(a, 0, false).await;
-    let led = elected(doors.campaign(a)).await;
-    assert_eq!(elected(doors.campaign(a)).await.sequencer, led.sequencer);
+    let mut clients = Clients::open().await;
+    let a = clients.session("a", 60, 30).await;
+    refused(clients.campaign(a).await.expect("the task"), Code::FailedPrecondition, "no candidate");
+    clients.stand(a, 0, false).await;
+    let led = elected(clients.campaign(a)).await;
+    assert_eq!(elected(clients.campaign(a)).await.sequencer, led.sequencer);
     let other = v1::ElectionCampaignRequest { attempt: 2, ..campaign(a) };
-    refused(doors.elections.campaign(other).await, Code::AlreadyExists, "has a place");
+    refused(clients.elections.campaign(other).await, Code::AlreadyExists, "is already queued");
     let proclaim =
         v1::ElectionProclaimRequest { sequencer: led.sequencer.clone(), value: "v".into() };
-    doors.elections.proclaim(proclaim.clone()).await.expect("it leads");
+    clients.elections.proclaim(proclaim.clone()).await.expect("it leads");
     // etcd observers see the value. etcd's client reads the first key, and a session with a
     // lock-delay has two keys.
     let leader = v3electionpb::LeaderRequest { name: "boss".into() };
-    let leader = doors.etcd.leader(leader).await.expect("a leader").into_inner();
+    let leader = clients.etcd.leader(leader).await.expect("a leader").into_inner();
     assert_eq!(leader.kv.expect("its key").value, "v");
     let first = pb::RangeRequest {
         key: "boss/".into(),
@@ -159,87 +159,87 @@ async fn leader_proclaims_and_retried_campaign_keeps_leadership() {
         limit: 1,
         ..Default::default()
     };
-    let first = doors.kv.range(first).await.expect("a read").into_inner();
+    let first = clients.kv.range(first).await.expect("a read").into_inner();
     assert!(first.more && first.kvs[0].value == "v", "{first:?}");
-    doors.resign(&led.sequencer).await.expect("it led");
-    refused(doors.elections.proclaim(proclaim).await, Code::FailedPrecondition, "stale");
-    let seen = doors.seen().await;
+    clients.resign(&led.sequencer).await.expect("it led");
+    refused(clients.elections.proclaim(proclaim).await, Code::FailedPrecondition, "stale");
+    let seen = clients.seen().await;
     assert!(seen.leader.is_none() && seen.candidates.is_empty(), "{seen:?}");
     // Resigning removed all its keys, so another candidate is elected immediately.
-    let b = doors.session("b", 60, 0).await;
-    doors.stand(b, 0, false).await;
-    elected(doors.campaign(b)).await;
+    let b = clients.session("b", 60, 0).await;
+    clients.stand(b, 0, false).await;
+    elected(clients.campaign(b)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_and_native_candidates_wait_for_each_other() {
-    let mut doors = Doors::open().await;
-    let (a, b) = (doors.session("a", 60, 0).await, doors.session("b", 60, 0).await);
+    let mut clients = Clients::open().await;
+    let (a, b) = (clients.session("a", 60, 0).await, clients.session("b", 60, 0).await);
     let theirs = |value: &'static str, lease| v3electionpb::CampaignRequest {
         name: "boss".into(),
         lease,
         value: value.into(),
     };
-    let led = doors.etcd.campaign(theirs("etcd", b)).await.expect("free").into_inner();
-    doors.stand(a, 7, false).await;
-    let ours = doors.campaign(a);
+    let led = clients.etcd.campaign(theirs("etcd", b)).await.expect("free").into_inner();
+    clients.stand(a, 7, false).await;
+    let ours = clients.campaign(a);
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert!(!ours.is_finished(), "an etcd client leads");
-    let seen = doors.seen().await;
+    let seen = clients.seen().await;
     assert_eq!(seen.leader.expect("a leader").value, "etcd");
     let resign = v3electionpb::ResignRequest { leader: led.leader };
-    doors.etcd.resign(resign).await.expect("resigned");
+    clients.etcd.resign(resign).await.expect("resigned");
     let ours = elected(ours).await;
-    let mut etcd = doors.etcd.clone();
+    let mut etcd = clients.etcd.clone();
     let waits = theirs("etcd again", b);
     let waits = tokio::spawn(async move { etcd.campaign(waits).await });
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert!(!waits.is_finished(), "ours leads");
-    doors.resign(&ours.sequencer).await.expect("it led");
+    clients.resign(&ours.sequencer).await.expect("it led");
     waits.await.expect("the task").expect("elected");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_delay_blocks_election_but_leftover_guard_does_not() {
-    let mut doors = Doors::open().await;
-    let (lost, next) = (doors.session("lost", 1, 2).await, doors.session("next", 60, 30).await);
-    doors.stand(lost, 0, false).await;
-    elected(doors.campaign(lost)).await;
-    doors.stand(next, 0, false).await;
+    let mut clients = Clients::open().await;
+    let (lost, next) = (clients.session("lost", 1, 2).await, clients.session("next", 60, 30).await);
+    clients.stand(lost, 0, false).await;
+    elected(clients.campaign(lost)).await;
+    clients.stand(next, 0, false).await;
     let begun = tokio::time::Instant::now();
-    let led = elected(doors.campaign(next)).await;
+    let led = elected(clients.campaign(next)).await;
     assert!(begun.elapsed() > Duration::from_millis(2_500), "{:?}", begun.elapsed());
     // An etcd client that deletes the leader's key leaves the guard's key behind.
     let delete = pb::DeleteRangeRequest { key: led.key, ..Default::default() };
-    doors.kv.delete_range(delete).await.expect("deleted");
-    let other = doors.session("other", 60, 0).await;
-    doors.stand(other, 1, false).await;
-    elected(doors.campaign(other)).await;
+    clients.kv.delete_range(delete).await.expect("deleted");
+    let other = clients.session("other", 60, 0).await;
+    clients.stand(other, 1, false).await;
+    elected(clients.campaign(other)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_campaign_does_not_win() {
-    let mut doors = Doors::open().await;
-    let (a, b) = (doors.session("a", 60, 0).await, doors.session("b", 60, 0).await);
-    doors.stand(a, 0, false).await;
-    let led = elected(doors.campaign(a)).await;
-    doors.stand(b, 0, false).await;
-    let waiting = doors.campaign(b);
+    let mut clients = Clients::open().await;
+    let (a, b) = (clients.session("a", 60, 0).await, clients.session("b", 60, 0).await);
+    clients.stand(a, 0, false).await;
+    let led = elected(clients.campaign(a)).await;
+    clients.stand(b, 0, false).await;
+    let waiting = clients.campaign(b);
     tokio::time::sleep(Duration::from_millis(100)).await;
     waiting.abort();
     tokio::time::sleep(Duration::from_millis(100)).await;
-    doors.resign(&led.sequencer).await.expect("it led");
+    clients.resign(&led.sequencer).await.expect("it led");
     tokio::time::sleep(Duration::from_millis(200)).await;
-    assert!(doors.seen().await.leader.is_none());
-    elected(doors.campaign(b)).await;
-    until("its office", || async { doors.seen().await.leader.is_some() }).await;
+    assert!(clients.seen().await.leader.is_none());
+    elected(clients.campaign(b)).await;
+    until("its office", || async { clients.seen().await.leader.is_some() }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn elections_and_health_reports_work_over_json() {
-    let mut doors = Doors::open().await;
-    let session = doors.session("curl", 60, 0).await;
-    let node = &doors.node;
+    let mut clients = Clients::open().await;
+    let session = clients.session("curl", 60, 0).await;
+    let node = &clients.node;
     let stand = format!(r#"{{"name":"Ym9zcw==","session":"{session}","priority":"3"}}"#);
     let (code, text) = node.post("/synod/v1/election/stand", "", &stand).await;
     assert_eq!(code, 200, "{text}");
@@ -252,9 +252,9 @@ async fn elections_and_health_reports_work_over_json() {
     let register = format!(r#"{{"service":"web","instance":"a","session":"{session}"}}"#);
     let (code, text) = node.post("/synod/v1/service/register", "", &register).await;
     assert_eq!(code, 200, "{text}");
-    let (code, text) = doors.node.post("/synod/v1/service/report", "", report).await;
+    let (code, text) = clients.node.post("/synod/v1/service/report", "", report).await;
     assert_eq!(code, 200, "{text}");
     let get = pb::RangeRequest { key: "synod/report/web/a".into(), ..Default::default() };
-    let found = doors.kv.range(get).await.expect("a read").into_inner().kvs;
+    let found = clients.kv.range(get).await.expect("a read").into_inner().kvs;
     assert_eq!(found[0].lease, session, "it lasts as long as its instance");
 }

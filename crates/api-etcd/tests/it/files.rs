@@ -19,7 +19,7 @@ use synod_testkit::scaled;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-struct Doors {
+struct Clients {
     files: FileClient<Channel>,
     sessions: SessionClient<Channel>,
     locks: LockClient<Channel>,
@@ -29,13 +29,13 @@ struct Doors {
     _plan: Plan,
 }
 
-impl Doors {
-    async fn open() -> Doors {
+impl Clients {
+    async fn open() -> Clients {
         let plan = Plan::alone();
         let node = plan.start().await;
         node.ready().await;
         let channel = node.channel().await;
-        Doors {
+        Clients {
             files: FileClient::new(channel.clone()),
             sessions: SessionClient::new(channel.clone()),
             locks: LockClient::new(channel.clone()),
@@ -90,72 +90,72 @@ fn refused<T: std::fmt::Debug>(done: Result<T, Status>, code: Code, words: &str)
 
 #[tokio::test(flavor = "multi_thread")]
 async fn files_are_written_read_listed_and_deleted() {
-    let mut doors = Doors::open().await;
-    refused(doors.set("a/b", "x").await, Code::FailedPrecondition, "no node above");
-    let made = doors.set("a", "1").await.expect("free");
+    let mut clients = Clients::open().await;
+    refused(clients.set("a/b", "x").await, Code::FailedPrecondition, "no node above");
+    let made = clients.set("a", "1").await.expect("free");
     assert!(made.created && made.generation > 0);
-    doors
+    clients
         .files
         .set(v1::FileSetRequest { parents: true, ..set("a/b/c", "deep") })
         .await
         .expect("made");
-    let node = doors.get("a/b/c", 0).await.node.expect("there");
+    let node = clients.get("a/b/c", 0).await.node.expect("there");
     assert_eq!((&node.contents[..], node.acl_generation, node.session), (&b"deep"[..], 0, 0));
     // The expected CRC-32C (RFC 3720) was computed independently.
-    doors.set("a", "123456789").await.expect("there");
-    let node = doors.get("a", 0).await.node.expect("there");
+    clients.set("a", "123456789").await.expect("there");
+    let node = clients.get("a", 0).await.node.expect("there");
     assert_eq!((node.checksum, node.writes, node.instance), (0xe306_9283, 2, made.generation));
     assert!(node.generation > made.generation);
-    assert_eq!(doors.list("", 0).await.0, ["a"]);
-    assert_eq!(doors.list("a/b", 0).await.0, ["c"]);
-    assert!(doors.list("nothing", 0).await.0.is_empty());
-    assert_eq!(doors.get("nothing", 0).await.node, None);
+    assert_eq!(clients.list("", 0).await.0, ["a"]);
+    assert_eq!(clients.list("a/b", 0).await.0, ["c"]);
+    assert!(clients.list("nothing", 0).await.0.is_empty());
+    assert_eq!(clients.get("nothing", 0).await.node, None);
 
     let stale = v1::FileSetRequest { generation: made.generation, ..set("a", "no") };
-    refused(doors.files.set(stale).await, Code::FailedPrecondition, "is of generation");
+    refused(clients.files.set(stale).await, Code::FailedPrecondition, "is of generation");
     let new = v1::FileSetRequest { absent: true, ..set("a", "no") };
-    refused(doors.files.set(new).await, Code::AlreadyExists, "is of generation");
+    refused(clients.files.set(new).await, Code::AlreadyExists, "is of generation");
     let good = v1::FileSetRequest { generation: node.generation, ..set("a", "yes") };
-    doors.files.set(good).await.expect("as expected");
-    refused(doors.delete("a").await, Code::FailedPrecondition, "has children");
-    refused(doors.delete("b").await, Code::NotFound, "there is no node");
-    doors.delete("a/b/c").await.expect("there");
-    assert!(doors.list("a/b", 0).await.0.is_empty());
+    clients.files.set(good).await.expect("as expected");
+    refused(clients.delete("a").await, Code::FailedPrecondition, "has children");
+    refused(clients.delete("b").await, Code::NotFound, "there is no node");
+    clients.delete("a/b/c").await.expect("there");
+    assert!(clients.list("a/b", 0).await.0.is_empty());
 
     let most = "x".repeat(256 << 10);
-    doors.set("big", &most).await.expect("as much as there may be");
-    assert_eq!(doors.get("big", 0).await.node.expect("there").contents.len(), 256 << 10);
-    refused(doors.set("big", &(most + "x")).await, Code::InvalidArgument, "at most 262144");
+    clients.set("big", &most).await.expect("as much as there may be");
+    assert_eq!(clients.get("big", 0).await.node.expect("there").contents.len(), 256 << 10);
+    refused(clients.set("big", &(most + "x")).await, Code::InvalidArgument, "at most 262144");
     for path in ["", "/a", "a/", "a//b", "a/../b", "synod/x"] {
         let why = if path.is_empty() { "a path is needed" } else { "not a path" };
-        refused(doors.set(path, "").await, Code::InvalidArgument, why);
+        refused(clients.set(path, "").await, Code::InvalidArgument, why);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ephemerals_expire_and_nodes_expose_their_locks() {
-    let mut doors = Doors::open().await;
-    let (a, b) = (doors.session(60).await, doors.session(1).await);
-    doors.set("members", "").await.expect("free");
+    let mut clients = Clients::open().await;
+    let (a, b) = (clients.session(60).await, clients.session(1).await);
+    clients.set("members", "").await.expect("free");
     let of = |session| v1::FileSetRequest { session, ..set("members/b", "10.0.0.2") };
-    doors.files.set(of(b)).await.expect("free");
-    assert_eq!(doors.get("members/b", 0).await.node.expect("there").session, b);
-    refused(doors.files.set(of(a)).await, Code::FailedPrecondition, &format!("session {b:x}"));
-    refused(doors.set("members/b/x", "").await, Code::FailedPrecondition, "no children");
+    clients.files.set(of(b)).await.expect("free");
+    assert_eq!(clients.get("members/b", 0).await.node.expect("there").session, b);
+    refused(clients.files.set(of(a)).await, Code::FailedPrecondition, &format!("session {b:x}"));
+    refused(clients.set("members/b/x", "").await, Code::FailedPrecondition, "cannot have children");
     let of_nobody = v1::FileSetRequest { session: 77, ..set("members/c", "") };
-    refused(doors.files.set(of_nobody).await, Code::NotFound, "there is no session");
+    refused(clients.files.set(of_nobody).await, Code::NotFound, "there is no session");
     let acquire =
         v1::LockAcquireRequest { name: "members".into(), session: a, ..Default::default() };
-    let held = doors.locks.acquire(acquire).await.expect("free").into_inner();
-    let node = doors.get("members", 0).await.node.expect("there");
+    let held = clients.locks.acquire(acquire).await.expect("free").into_inner();
+    let node = clients.get("members", 0).await.node.expect("there");
     assert_eq!(node.lock_generation, held.token);
     let fenced = v1::FileSetRequest { sequencer: held.sequencer.clone(), ..set("members", "by a") };
-    doors.files.set(fenced.clone()).await.expect("it holds");
+    clients.files.set(fenced.clone()).await.expect("it holds");
     let release = v1::LockReleaseRequest { sequencer: held.sequencer };
-    doors.locks.release(release).await.expect("it held it");
-    refused(doors.files.set(fenced).await, Code::FailedPrecondition, "the sequencer is stale");
-    assert_eq!(doors.get("members", 0).await.node.expect("there").lock_generation, 0);
-    let files = doors.files.clone();
+    clients.locks.release(release).await.expect("it held it");
+    refused(clients.files.set(fenced).await, Code::FailedPrecondition, "the sequencer is stale");
+    assert_eq!(clients.get("members", 0).await.node.expect("there").lock_generation, 0);
+    let files = clients.files.clone();
     until("the end of the ephemeral", || {
         let list = v1::FileListRequest { path: "members".into(), ..Default::default() };
         let mut files = files.clone();
@@ -166,16 +166,16 @@ async fn ephemerals_expire_and_nodes_expose_their_locks() {
 
 #[tokio::test]
 async fn names_are_listed_page_by_page() {
-    let mut doors = Doors::open().await;
-    doors.files.set(set("many", "")).await.expect("made");
+    let mut clients = Clients::open().await;
+    clients.files.set(set("many", "")).await.expect("made");
     for name in ["a", "b", "b1", "c", "d"] {
-        doors.files.set(set(&format!("many/{name}"), "")).await.expect("made");
+        clients.files.set(set(&format!("many/{name}"), "")).await.expect("made");
     }
     let (mut names, mut pages) = (Vec::<String>::new(), 0);
     loop {
         let after = names.last().cloned().unwrap_or_default();
         let list = v1::FileListRequest { path: "many".into(), limit: 2, after, cache_for: 0 };
-        let found = doors.files.list(list).await.expect("a list").into_inner();
+        let found = clients.files.list(list).await.expect("a list").into_inner();
         names.extend(found.children.into_iter().map(|c| c.name));
         pages += 1;
         if !found.more {
@@ -184,7 +184,7 @@ async fn names_are_listed_page_by_page() {
     }
     assert_eq!((names.join(" "), pages), ("a b b1 c d".into(), 3));
     let cached = v1::FileListRequest { limit: 2, cache_for: 1, ..Default::default() };
-    refused(doors.files.list(cached).await, Code::InvalidArgument, "a part of the names");
+    refused(clients.files.list(cached).await, Code::InvalidArgument, "a partial listing");
 }
 
 /// Returns the next event, with a timeout.
@@ -195,25 +195,25 @@ async fn next(events: &mut Streaming<v1::FileEvent>) -> v1::FileEvent {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_report_node_child_and_lock_changes() {
-    let mut doors = Doors::open().await;
-    let (a, b) = (doors.session(60).await, doors.session(60).await);
-    let first = doors.set("n", "1").await.expect("free").generation;
+    let mut clients = Clients::open().await;
+    let (a, b) = (clients.session(60).await, clients.session(60).await);
+    let first = clients.set("n", "1").await.expect("free").generation;
     let events = v1::FileEventsRequest { path: "n".into() };
-    let mut events = doors.files.events(events).await.expect("a stream").into_inner();
+    let mut events = clients.files.events(events).await.expect("a stream").into_inner();
     let begun = next(&mut events).await;
     assert_eq!((begun.kind(), begun.generation), (Kind::Begun, first));
-    let second = doors.set("n", "2").await.expect("there").generation;
+    let second = clients.set("n", "2").await.expect("there").generation;
     let changed = next(&mut events).await;
     assert_eq!((changed.kind(), changed.generation), (Kind::Changed, second));
-    doors.set("n/x", "").await.expect("free");
+    clients.set("n/x", "").await.expect("free");
     let added = next(&mut events).await;
     assert_eq!((added.kind(), added.name.as_str()), (Kind::ChildAdded, "x"));
-    doors.set("n/x", "1").await.expect("there");
+    clients.set("n/x", "1").await.expect("there");
     assert_eq!(next(&mut events).await.kind(), Kind::ChildChanged);
     // Deeper descendants produce no events.
-    doors.set("n/x/y", "").await.expect("free");
-    doors.delete("n/x/y").await.expect("there");
-    doors.delete("n/x").await.expect("there");
+    clients.set("n/x/y", "").await.expect("free");
+    clients.delete("n/x/y").await.expect("there");
+    clients.delete("n/x").await.expect("there");
     let removed = next(&mut events).await;
     assert_eq!((removed.kind(), removed.name.as_str()), (Kind::ChildRemoved, "x"));
     let lock = |session, owner: &str| v1::LockAcquireRequest {
@@ -222,67 +222,68 @@ async fn events_report_node_child_and_lock_changes() {
         owner: owner.into(),
         ..Default::default()
     };
-    let held = doors.locks.acquire(lock(a, "first")).await.expect("free").into_inner();
+    let held = clients.locks.acquire(lock(a, "first")).await.expect("free").into_inner();
     let taken = next(&mut events).await;
     assert_eq!((taken.kind(), taken.owner.as_str()), (Kind::LockAcquired, "first"));
     assert_eq!(taken.sequencer, held.sequencer, "it can be checked without a call");
-    let mut waiting = doors.locks.clone();
+    let mut waiting = clients.locks.clone();
     let wait = tokio::spawn(async move { waiting.acquire(lock(b, "second")).await });
     let conflict = next(&mut events).await;
     assert_eq!((conflict.kind(), conflict.owner.as_str()), (Kind::LockConflict, "second"));
     let release = v1::LockReleaseRequest { sequencer: held.sequencer };
-    doors.locks.release(release).await.expect("it held it");
+    clients.locks.release(release).await.expect("it held it");
     let taken = next(&mut events).await;
     assert_eq!((taken.kind(), taken.owner.as_str()), (Kind::LockAcquired, "second"));
     wait.await.expect("the task").expect("its turn");
-    doors.delete("n").await.expect("there");
+    clients.delete("n").await.expect("there");
     assert_eq!(next(&mut events).await.kind(), Kind::Deleted);
-    doors.set("n", "").await.expect("free");
+    clients.set("n", "").await.expect("free");
     assert_eq!(next(&mut events).await.kind(), Kind::Created);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn write_invalidates_caches_and_waits_for_them() {
-    let mut doors = Doors::open().await;
-    let (a, b) = (doors.session(60).await, doors.session(60).await);
-    let told = v1::FileInvalidationsRequest { session: a };
-    let mut told = doors.files.invalidations(told).await.expect("a stream").into_inner();
+    let mut clients = Clients::open().await;
+    let (a, b) = (clients.session(60).await, clients.session(60).await);
+    let invalidated = v1::FileInvalidationsRequest { session: a };
+    let mut invalidated =
+        clients.files.invalidations(invalidated).await.expect("a stream").into_inner();
     // The absence is cached.
-    let absent = doors.get("n", a).await;
+    let absent = clients.get("n", a).await;
     assert!(absent.node.is_none() && absent.registered > 0);
-    let mut files = doors.files.clone();
+    let mut files = clients.files.clone();
     let write = tokio::spawn(async move { files.set(set("n", "1")).await });
-    let news = told.message().await.expect("a message").expect("no end");
+    let news = invalidated.message().await.expect("a message").expect("no end");
     let one = news.registration.expect("one");
     assert_eq!((one.path.as_str(), one.children), ("n", false));
     assert_eq!(one.registered, absent.registered);
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert!(!write.is_finished(), "it waits");
     // Meanwhile reads succeed, but no new cache is registered.
-    assert_eq!((doors.get("n", b).await.registered, doors.get("n", 0).await.node), (0, None));
-    doors.release(a, "n", one.registered).await;
+    assert_eq!((clients.get("n", b).await.registered, clients.get("n", 0).await.node), (0, None));
+    clients.release(a, "n", one.registered).await;
     write.await.expect("the task").expect("written");
-    let there = doors.get("n", b).await;
+    let there = clients.get("n", b).await;
     assert!(there.node.is_some() && there.registered > 0);
 
     // A cached listing blocks changes to names, not to contents.
-    let (names, registered) = doors.list("", a).await;
+    let (names, registered) = clients.list("", a).await;
     assert!(names == ["n"] && registered > 0);
-    doors.release(b, "n", there.registered).await;
-    doors.set("n", "2").await.expect("no name changes");
+    clients.release(b, "n", there.registered).await;
+    clients.set("n", "2").await.expect("no name changes");
     let late = v1::FileSetRequest { wait_ms: 300, ..set("m", "") };
-    refused(doors.files.set(late).await, Code::DeadlineExceeded, "nothing was written");
-    assert_eq!((doors.get("m", 0).await.node, doors.list("", 0).await.0), (None, names));
+    refused(clients.files.set(late).await, Code::DeadlineExceeded, "nothing was written");
+    assert_eq!((clients.get("m", 0).await.node, clients.list("", 0).await.0), (None, names));
     // A closed session blocks no writer, and its stream ends.
     let close = v1::SessionCloseRequest { session: a };
-    doors.sessions.close(close).await.expect("closed");
-    doors.set("m", "").await.expect("written");
-    let mut last = told.message().await;
+    clients.sessions.close(close).await.expect("closed");
+    clients.set("m", "").await.expect("written");
+    let mut last = invalidated.message().await;
     while let Ok(Some(_)) = last {
-        last = told.message().await;
+        last = invalidated.message().await;
     }
     refused(last, Code::NotFound, "there is no session");
-    let (_, page) = doors.node.http("GET", "/metrics", "").await;
+    let (_, page) = clients.node.http("GET", "/metrics", "").await;
     let value = |name: &str| {
         let line = page.lines().find(|l| l.starts_with(name)).expect(name);
         line.rsplit(' ').next().and_then(|v| v.parse::<u64>().ok()).expect("a number")
@@ -295,38 +296,38 @@ async fn write_invalidates_caches_and_waits_for_them() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ephemerals_are_uncached_and_registrations_end_with_sessions() {
-    let mut doors = Doors::open().await;
-    let (a, b) = (doors.session(60).await, doors.session(1).await);
-    doors.files.set(v1::FileSetRequest { session: a, ..set("e", "") }).await.expect("free");
-    assert_eq!(doors.get("e", b).await.registered, 0);
-    assert_eq!(doors.list("", b).await.1, 0);
-    assert!(doors.get("n", b).await.registered > 0);
+    let mut clients = Clients::open().await;
+    let (a, b) = (clients.session(60).await, clients.session(1).await);
+    clients.files.set(v1::FileSetRequest { session: a, ..set("e", "") }).await.expect("free");
+    assert_eq!(clients.get("e", b).await.registered, 0);
+    assert_eq!(clients.list("", b).await.1, 0);
+    assert!(clients.get("n", b).await.registered > 0);
     // Session b is not kept alive, so the write waits for it to expire.
     let begun = std::time::Instant::now();
-    doors.set("n", "").await.expect("written");
+    clients.set("n", "").await.expect("written");
     assert!(begun.elapsed() < scaled(Duration::from_secs(10)), "{:?}", begun.elapsed());
     let over = v1::FileGetRequest { path: "n".into(), cache_for: b, lock: false };
-    refused(doors.files.get(over).await, Code::NotFound, "there is no session");
+    refused(clients.files.get(over).await, Code::NotFound, "there is no session");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_calls_cannot_modify_files() {
-    let mut doors = Doors::open().await;
+    let mut clients = Clients::open().await;
     let everything = pb::DeleteRangeRequest {
         key: vec![0].into(),
         range_end: vec![0].into(),
         ..Default::default()
     };
     let put = |key: &str| pb::PutRequest { key: key.to_owned().into(), ..Default::default() };
-    doors.kv.put(put("x")).await.expect("a put");
-    let deleted = doors.kv.delete_range(everything.clone()).await.expect("there are no files");
+    clients.kv.put(put("x")).await.expect("a put");
+    let deleted = clients.kv.delete_range(everything.clone()).await.expect("there are no files");
     assert!(deleted.into_inner().deleted >= 1);
-    let a = doors.session(60).await;
-    doors.set("n", "1").await.expect("free");
-    assert!(doors.get("n", a).await.registered > 0);
+    let a = clients.session(60).await;
+    clients.set("n", "1").await.expect("free");
+    assert!(clients.get("n", a).await.registered > 0);
     let key = "synod/file/node/01/n";
-    refused(doors.kv.put(put(key)).await, Code::InvalidArgument, "File calls only");
-    refused(doors.kv.put(put("synod/file/x")).await, Code::InvalidArgument, "File calls only");
+    refused(clients.kv.put(put(key)).await, Code::InvalidArgument, "File calls only");
+    refused(clients.kv.put(put("synod/file/x")).await, Code::InvalidArgument, "File calls only");
     for (from, end) in
         [("synod/file/", "synod/file0"), (key, ""), ("a", "t"), ("synod/file/z", "\0")]
     {
@@ -335,7 +336,7 @@ async fn etcd_calls_cannot_modify_files() {
             range_end: end.to_owned().into(),
             ..Default::default()
         };
-        let done = doors.kv.delete_range(delete.clone()).await;
+        let done = clients.kv.delete_range(delete.clone()).await;
         refused(done, Code::FailedPrecondition, "nothing was deleted");
         let op = pb::request_op::Request::RequestDeleteRange(delete);
         let nested = pb::TxnRequest {
@@ -347,32 +348,32 @@ async fn etcd_calls_cannot_modify_files() {
             success: vec![pb::RequestOp { request: Some(op) }],
             ..Default::default()
         };
-        refused(doors.kv.txn(txn).await, Code::FailedPrecondition, "nothing was deleted");
+        refused(clients.kv.txn(txn).await, Code::FailedPrecondition, "nothing was deleted");
     }
     let beside = pb::DeleteRangeRequest {
         key: "synod/file0".into(),
         range_end: "synod/g".into(),
         ..Default::default()
     };
-    doors.kv.delete_range(beside).await.expect("no files are there");
+    clients.kv.delete_range(beside).await.expect("no files are there");
     // Neither can etcd's lock and election calls.
-    let mut etcd = EtcdLockClient::new(doors.channel.clone());
+    let mut etcd = EtcdLockClient::new(clients.channel.clone());
     let lock = v3lockpb::LockRequest { name: "synod/file/node/01".into(), lease: a };
-    refused(etcd.lock(lock).await, Code::InvalidArgument, "Synod's own");
+    refused(etcd.lock(lock).await, Code::InvalidArgument, "reserved");
     let unlock = v3lockpb::UnlockRequest { key: key.into() };
-    refused(etcd.unlock(unlock).await, Code::InvalidArgument, "Synod's own");
-    let rev = doors.get("n", 0).await.node.expect("there").instance;
+    refused(etcd.unlock(unlock).await, Code::InvalidArgument, "reserved");
+    let rev = clients.get("n", 0).await.node.expect("there").instance;
     let leader = election::LeaderKey { name: "n".into(), key: key.into(), rev, lease: 0 };
     let proclaim = election::ProclaimRequest { leader: Some(leader), value: "bad".into() };
-    let mut elections = ElectionClient::new(doors.channel.clone());
-    refused(elections.proclaim(proclaim).await, Code::InvalidArgument, "Synod's own");
-    assert_eq!(doors.get("n", 0).await.node.expect("there").contents, "1");
+    let mut elections = ElectionClient::new(clients.channel.clone());
+    refused(elections.proclaim(proclaim).await, Code::InvalidArgument, "reserved");
+    assert_eq!(clients.get("n", 0).await.node.expect("there").contents, "1");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn file_calls_work_over_json() {
-    let doors = Doors::open().await;
-    let node = &doors.node;
+    let clients = Clients::open().await;
+    let node = &clients.node;
     let set = r#"{"path":"a/b","contents":"aGVsbG8=","parents":true}"#;
     let (code, text) = node.post("/synod/v1/file/set", "", set).await;
     assert!(code == 200 && text.contains("\"created\":true"), "{code} {text}");

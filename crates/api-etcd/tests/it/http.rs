@@ -135,7 +135,7 @@ async fn empty_store_responds_like_etcd() {
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_over_post_streams_lines() {
     let (_plan, node) = start().await;
-    let mut stream = TcpStream::connect(node.address()).await.expect("the door answers");
+    let mut stream = TcpStream::connect(node.address()).await.expect("the server responds");
     let body = r#"{"create_request": {"key": "dw=="}}"#;
     let length = body.len();
     let request =
@@ -253,7 +253,7 @@ async fn metric_tables_match_metrics_page() {
         synod_http::METRICS,
     ];
     let all = tables.iter().copied().flatten();
-    let told: Vec<String> = all.map(|f| format!("{} {} {}", f.name, f.kind, f.help)).collect();
+    let described: Vec<String> = all.map(|f| format!("{} {} {}", f.name, f.kind, f.help)).collect();
     let mut helps = page.lines().filter_map(|l| l.strip_prefix("# HELP "));
     let mut types = page.lines().filter_map(|l| l.strip_prefix("# TYPE "));
     let mut shown: Vec<String> = Vec::new();
@@ -266,5 +266,5 @@ async fn metric_tables_match_metrics_page() {
         list.sort();
         list
     };
-    assert_eq!(sorted(shown), sorted(told));
+    assert_eq!(sorted(shown), sorted(described));
 }

@@ -79,7 +79,7 @@ async fn leader_can_be_removed() {
     })
     .await;
     let end = tokio::time::timeout(scaled(Duration::from_secs(20)), gone.handle.stopped()).await;
-    let why = end.expect("it stops").expect_err("it has to");
+    let why = end.expect("it stops").expect_err("the member must stop");
     assert!(why.contains("was removed"), "{why}");
     until("the two to go on", || async {
         let mut kv = KvClient::new(left.channel().await);

@@ -182,7 +182,7 @@ async fn removed_member_stops() {
     client.member_remove(pb::MemberRemoveRequest { id }).await.expect("it is removed");
     let back = three.start().await;
     let why = tokio::time::timeout(scaled(Duration::from_secs(20)), back.handle.stopped()).await;
-    let why = why.expect("it stops").expect_err("it has to");
+    let why = why.expect("it stops").expect_err("the member must stop");
     assert!(why.contains("was removed from the cluster"), "{why}");
 
     // A running member stops when it is removed, and the cluster continues.
@@ -193,7 +193,7 @@ async fn removed_member_stops() {
     })
     .await;
     let why = tokio::time::timeout(scaled(Duration::from_secs(20)), second.handle.stopped()).await;
-    assert!(why.expect("it stops").expect_err("it has to").contains("was removed"));
+    assert!(why.expect("it stops").expect_err("the member must stop").contains("was removed"));
     put(&channel).await.expect("the first goes on alone");
 }
 

@@ -20,7 +20,7 @@ use synod_testkit::scaled;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-struct Doors {
+struct Clients {
     sessions: SessionClient<Channel>,
     locks: LockClient<Channel>,
     kv: KvClient<Channel>,
@@ -31,13 +31,13 @@ struct Doors {
     _plan: Plan,
 }
 
-impl Doors {
-    async fn open() -> Doors {
+impl Clients {
+    async fn open() -> Clients {
         let plan = Plan::alone();
         let node = plan.start().await;
         node.ready().await;
         let channel = node.channel().await;
-        Doors {
+        Clients {
             sessions: SessionClient::new(channel.clone()),
             locks: LockClient::new(channel.clone()),
             kv: KvClient::new(channel.clone()),
@@ -103,41 +103,41 @@ fn refused<T: std::fmt::Debug>(done: Result<T, Status>, code: Code, words: &str)
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_wait_is_not_logged_as_slow_request() {
-    let mut doors = Doors::open().await;
-    let (a, b) = (doors.session("first", 60, 0).await, doors.session("second", 60, 0).await);
-    let held = doors.locks.acquire(lock(a)).await.expect("free").into_inner();
+    let mut clients = Clients::open().await;
+    let (a, b) = (clients.session("first", 60, 0).await, clients.session("second", 60, 0).await);
+    let held = clients.locks.acquire(lock(a)).await.expect("free").into_inner();
     let begun = std::time::Instant::now();
     let waits = v1::LockAcquireRequest { wait_ms: 300, ..lock(b) };
-    refused(doors.locks.acquire(waits).await, Code::DeadlineExceeded, "waited 300 ms");
+    refused(clients.locks.acquire(waits).await, Code::DeadlineExceeded, "waited 300 ms");
     assert!(begun.elapsed() > Duration::from_millis(250));
-    doors.release(&held.sequencer).await.expect("it was held");
+    clients.release(&held.sequencer).await.expect("it was held");
     // Other requests may have been slow on a busy machine.
-    let (_, events) = doors.node.http("GET", "/synod/events", "").await;
+    let (_, events) = clients.node.http("GET", "/synod/events", "").await;
     assert!(!events.contains("/synod.v1.Lock/Acquire"), "{events}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_handover_fences_previous_holder() {
-    let mut doors = Doors::open().await;
-    let (a, b) = (doors.session("first", 60, 0).await, doors.session("second", 60, 0).await);
-    let first = doors.locks.acquire(lock(a)).await.expect("free").into_inner();
+    let mut clients = Clients::open().await;
+    let (a, b) = (clients.session("first", 60, 0).await, clients.session("second", 60, 0).await);
+    let first = clients.locks.acquire(lock(a)).await.expect("free").into_inner();
     assert!(first.sequencer.starts_with(&format!("{}:exclusive:{a:x}:jobs", first.token)));
     refused(
-        doors.locks.acquire(v1::LockAcquireRequest { r#try: true, ..lock(b) }).await,
+        clients.locks.acquire(v1::LockAcquireRequest { r#try: true, ..lock(b) }).await,
         Code::Aborted,
         "is held by first (session",
     );
     refused(
-        doors.locks.acquire(v1::LockAcquireRequest { wait_ms: 50, ..lock(b) }).await,
+        clients.locks.acquire(v1::LockAcquireRequest { wait_ms: 50, ..lock(b) }).await,
         Code::DeadlineExceeded,
         "waited 50 ms",
     );
-    refused(doors.locks.acquire(lock(a)).await, Code::AlreadyExists, "has a place");
-    doors.put("1", &first.sequencer).await.expect("the holder writes");
+    refused(clients.locks.acquire(lock(a)).await, Code::AlreadyExists, "is already queued");
+    clients.put("1", &first.sequencer).await.expect("the holder writes");
 
-    let mut waiting = doors.locks.clone();
+    let mut waiting = clients.locks.clone();
     let second = tokio::spawn(async move { waiting.acquire(lock(b)).await });
-    let locks = &doors.locks;
+    let locks = &clients.locks;
     let described = async || {
         let describe = v1::LockDescribeRequest { name: "jobs".into() };
         locks.clone().describe(describe).await.expect("a description").into_inner()
@@ -149,22 +149,22 @@ async fn lock_handover_fences_previous_holder() {
         ("first", "second")
     );
     assert!(seen.holders[0].held_ms > 0 && seen.waiters[0].held_ms == 0);
-    doors.release(&first.sequencer).await.expect("it held it");
+    clients.release(&first.sequencer).await.expect("it held it");
     let second = second.await.expect("the task").expect("its turn").into_inner();
     assert!(second.token > first.token);
-    assert!(!doors.is_good(&first.sequencer).await && doors.is_good(&second.sequencer).await);
-    doors.put("2", &second.sequencer).await.expect("the holder writes");
-    refused(doors.put("3", &first.sequencer).await, Code::FailedPrecondition, "stale");
-    refused(doors.release(&first.sequencer).await, Code::FailedPrecondition, "stale");
-    refused(doors.put("3", "what").await, Code::InvalidArgument, "not a sequencer");
-    assert_eq!(doors.value().await, "2");
+    assert!(!clients.is_good(&first.sequencer).await && clients.is_good(&second.sequencer).await);
+    clients.put("2", &second.sequencer).await.expect("the holder writes");
+    refused(clients.put("3", &first.sequencer).await, Code::FailedPrecondition, "stale");
+    refused(clients.release(&first.sequencer).await, Code::FailedPrecondition, "stale");
+    refused(clients.put("3", "what").await, Code::InvalidArgument, "not a sequencer");
+    assert_eq!(clients.value().await, "2");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deletes_and_transactions_are_fenced_too() {
-    let mut doors = Doors::open().await;
-    let a = doors.session("", 60, 0).await;
-    let held = doors.locks.acquire(shared(a)).await.expect("free").into_inner();
+    let mut clients = Clients::open().await;
+    let a = clients.session("", 60, 0).await;
+    let held = clients.locks.acquire(shared(a)).await.expect("free").into_inner();
     let put = pb::PutRequest { key: "data".into(), value: "1".into(), ..Default::default() };
     let op = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
     let txn = pb::TxnRequest { success: vec![op], ..Default::default() };
@@ -173,45 +173,45 @@ async fn deletes_and_transactions_are_fenced_too() {
         request.metadata_mut().insert("synod-sequencer", sequencer.parse().expect("ASCII"));
         request
     };
-    let done = doors.kv.txn(with(&held.sequencer, txn.clone())).await.expect("it holds");
+    let done = clients.kv.txn(with(&held.sequencer, txn.clone())).await.expect("it holds");
     let done = done.into_inner();
     assert!(done.succeeded && done.responses.len() == 1, "{done:?}");
-    doors.release(&held.sequencer).await.expect("it held it");
-    refused(doors.kv.txn(with(&held.sequencer, txn)).await, Code::FailedPrecondition, "stale");
+    clients.release(&held.sequencer).await.expect("it held it");
+    refused(clients.kv.txn(with(&held.sequencer, txn)).await, Code::FailedPrecondition, "stale");
     let delete = pb::DeleteRangeRequest { key: "data".into(), ..Default::default() };
     let mut request = Request::new(delete);
     request.metadata_mut().insert("synod-sequencer", held.sequencer.parse().expect("ASCII"));
-    refused(doors.kv.delete_range(request).await, Code::FailedPrecondition, "stale");
-    assert_eq!(doors.value().await, "1");
+    refused(clients.kv.delete_range(request).await, Code::FailedPrecondition, "stale");
+    assert_eq!(clients.value().await, "1");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_and_native_locks_exclude_each_other() {
-    let mut doors = Doors::open().await;
-    let a = doors.session("ours", 60, 0).await;
+    let mut clients = Clients::open().await;
+    let a = clients.session("ours", 60, 0).await;
     let theirs = v3lockpb::LockRequest { name: "jobs".into(), lease: 0 };
-    let theirs = doors.etcd.lock(theirs).await.expect("free").into_inner();
+    let theirs = clients.etcd.lock(theirs).await.expect("free").into_inner();
     refused(
-        doors.locks.acquire(v1::LockAcquireRequest { r#try: true, ..shared(a) }).await,
+        clients.locks.acquire(v1::LockAcquireRequest { r#try: true, ..shared(a) }).await,
         Code::Aborted,
         "is held by a client",
     );
     let unlock = v3lockpb::UnlockRequest { key: theirs.key };
-    doors.etcd.unlock(unlock).await.expect("unlocked");
-    let ours = doors.locks.acquire(shared(a)).await.expect("free").into_inner();
-    let mut etcd = doors.etcd.clone();
+    clients.etcd.unlock(unlock).await.expect("unlocked");
+    let ours = clients.locks.acquire(shared(a)).await.expect("free").into_inner();
+    let mut etcd = clients.etcd.clone();
     let lease = pb::LeaseGrantRequest { ttl: 60, id: 0 };
-    let lease = doors.leases.lease_grant(lease).await.expect("a lease").into_inner().id;
+    let lease = clients.leases.lease_grant(lease).await.expect("a lease").into_inner().id;
     let waiting = tokio::spawn(async move {
         etcd.lock(v3lockpb::LockRequest { name: "jobs".into(), lease }).await
     });
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(!waiting.is_finished(), "an etcd client waits for those that share");
-    doors.release(&ours.sequencer).await.expect("it held it");
+    clients.release(&ours.sequencer).await.expect("it held it");
     waiting.await.expect("the task").expect("its turn");
     // A plain lease without a session can hold a lock too.
     refused(
-        doors.locks.acquire(v1::LockAcquireRequest { r#try: true, ..lock(a) }).await,
+        clients.locks.acquire(v1::LockAcquireRequest { r#try: true, ..lock(a) }).await,
         Code::Aborted,
         &format!("session {lease:x}"),
     );
@@ -219,35 +219,35 @@ async fn etcd_and_native_locks_exclude_each_other() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_session_blocks_its_locks_for_lock_delay() {
-    let mut doors = Doors::open().await;
-    let (a, b) = (doors.session("lost", 1, 2).await, doors.session("next", 60, 0).await);
-    let first = doors.locks.acquire(lock(a)).await.expect("free").into_inner();
+    let mut clients = Clients::open().await;
+    let (a, b) = (clients.session("lost", 1, 2).await, clients.session("next", 60, 0).await);
+    let first = clients.locks.acquire(lock(a)).await.expect("free").into_inner();
     let begun = tokio::time::Instant::now();
-    let next = doors.locks.acquire(lock(b)).await.expect("its turn").into_inner();
+    let next = clients.locks.acquire(lock(b)).await.expect("its turn").into_inner();
     let waited = begun.elapsed();
     assert!(waited > Duration::from_millis(2_500), "{waited:?}");
-    assert!(!doors.is_good(&first.sequencer).await && doors.is_good(&next.sequencer).await);
-    refused(doors.locks.acquire(lock(a)).await, Code::NotFound, "there is no session");
+    assert!(!clients.is_good(&first.sequencer).await && clients.is_good(&next.sequencer).await);
+    refused(clients.locks.acquire(lock(a)).await, Code::NotFound, "there is no session");
     // A released lock is free immediately.
-    doors.release(&next.sequencer).await.expect("it held it");
-    let c = doors.session("closed", 60, 30).await;
-    doors.locks.acquire(lock(c)).await.expect("free");
+    clients.release(&next.sequencer).await.expect("it held it");
+    let c = clients.session("closed", 60, 30).await;
+    clients.locks.acquire(lock(c)).await.expect("free");
     let close = v1::SessionCloseRequest { session: c };
-    doors.sessions.close(close).await.expect("closed");
+    clients.sessions.close(close).await.expect("closed");
     let close = v1::SessionCloseRequest { session: c };
-    refused(doors.sessions.close(close).await, Code::NotFound, "there is no session");
+    refused(clients.sessions.close(close).await, Code::NotFound, "there is no session");
     let begun = tokio::time::Instant::now();
-    doors.locks.acquire(lock(b)).await.expect("free");
+    clients.locks.acquire(lock(b)).await.expect("free");
     assert!(begun.elapsed() < scaled(Duration::from_secs(5)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sessions_are_kept_alive_and_listed() {
-    let mut doors = Doors::open().await;
-    let (a, b) = (doors.session("kept", 2, 3).await, doors.session("left", 1, 0).await);
+    let mut clients = Clients::open().await;
+    let (a, b) = (clients.session("kept", 2, 3).await, clients.session("left", 1, 0).await);
     let (tx, rx) = tokio::sync::mpsc::channel(4);
     let requests = tokio_stream::wrappers::ReceiverStream::new(rx);
-    let mut answers = doors.sessions.keep_alive(requests).await.expect("a stream").into_inner();
+    let mut answers = clients.sessions.keep_alive(requests).await.expect("a stream").into_inner();
     for _ in 0..8 {
         tx.send(v1::SessionKeepAliveRequest { session: a }).await.expect("open");
         let answer = answers.message().await.expect("an answer").expect("one for each");
@@ -257,8 +257,8 @@ async fn sessions_are_kept_alive_and_listed() {
     tx.send(v1::SessionKeepAliveRequest { session: b }).await.expect("open");
     let answer = answers.message().await.expect("an answer").expect("one for each");
     assert_eq!((answer.session, answer.ttl_s), (b, 0), "it is over");
-    doors.locks.acquire(lock(a)).await.expect("free");
-    let list = doors.sessions.list(v1::SessionListRequest::default()).await.expect("a list");
+    clients.locks.acquire(lock(a)).await.expect("free");
+    let list = clients.sessions.list(v1::SessionListRequest::default()).await.expect("a list");
     let list = list.into_inner().sessions;
     assert_eq!(list.len(), 1, "{list:?}");
     assert_eq!((list[0].name.as_str(), list[0].lock_delay_s, list[0].ttl_s), ("kept", 3, 2));
@@ -270,19 +270,19 @@ async fn sessions_are_kept_alive_and_listed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn non_urgent_renewals_share_a_log_entry() {
     const SESSIONS: usize = 50;
-    let mut doors = Doors::open().await;
+    let mut clients = Clients::open().await;
     let mut sessions = Vec::new();
     for _ in 0..SESSIONS {
-        sessions.push(doors.session("", 60, 0).await);
+        sessions.push(clients.session("", 60, 0).await);
     }
-    let mut maintenance = MaintenanceClient::new(doors.node.channel().await);
+    let mut maintenance = MaintenanceClient::new(clients.node.channel().await);
     let mut index = async || {
         let status = maintenance.status(pb::StatusRequest {}).await.expect("a status");
         status.into_inner().raft_index
     };
     let before = index().await;
     let renew = |session: i64| {
-        let mut client = doors.sessions.clone();
+        let mut client = clients.sessions.clone();
         tokio::spawn(async move {
             let (tx, rx) = tokio::sync::mpsc::channel(1);
             tx.send(v1::SessionKeepAliveRequest { session }).await.expect("open");
@@ -302,13 +302,13 @@ async fn non_urgent_renewals_share_a_log_entry() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_waiter_leaves_the_queue() {
-    let mut doors = Doors::open().await;
-    let (a, b) = (doors.session("a", 60, 0).await, doors.session("b", 60, 0).await);
-    doors.locks.acquire(lock(a)).await.expect("free");
-    let mut waiting = doors.locks.clone();
+    let mut clients = Clients::open().await;
+    let (a, b) = (clients.session("a", 60, 0).await, clients.session("b", 60, 0).await);
+    clients.locks.acquire(lock(a)).await.expect("free");
+    let mut waiting = clients.locks.clone();
     let waits = waiting.acquire(lock(b));
     assert!(tokio::time::timeout(Duration::from_millis(300), waits).await.is_err());
-    let locks = &doors.locks;
+    let locks = &clients.locks;
     let left = || async {
         let describe = v1::LockDescribeRequest { name: "jobs".into() };
         let seen = locks.clone().describe(describe).await.expect("a description");
@@ -319,8 +319,8 @@ async fn cancelled_waiter_leaves_the_queue() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn locks_and_fencing_work_over_json() {
-    let doors = Doors::open().await;
-    let node = &doors.node;
+    let clients = Clients::open().await;
+    let node = &clients.node;
     let (code, opened) =
         node.post("/synod/v1/session/open", "", r#"{"ttl_s":60,"name":"curl"}"#).await;
     assert_eq!(code, 200, "{opened}");
@@ -346,33 +346,33 @@ async fn locks_and_fencing_work_over_json() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retried_acquire_resumes_only_its_own_attempt() {
-    let mut doors = Doors::open().await;
-    let a = doors.session("a", 60, 0).await;
+    let mut clients = Clients::open().await;
+    let a = clients.session("a", 60, 0).await;
     let numbered = |attempt| v1::LockAcquireRequest { attempt, ..lock(a) };
-    let first = doors.locks.acquire(numbered(7)).await.expect("free").into_inner();
-    let again = doors.locks.acquire(numbered(7)).await.expect("its own").into_inner();
+    let first = clients.locks.acquire(numbered(7)).await.expect("free").into_inner();
+    let again = clients.locks.acquire(numbered(7)).await.expect("its own").into_inner();
     assert_eq!(again.sequencer, first.sequencer);
-    refused(doors.locks.acquire(numbered(8)).await, Code::AlreadyExists, "has a place");
-    refused(doors.locks.acquire(numbered(0)).await, Code::AlreadyExists, "has a place");
-    doors.release(&first.sequencer).await.expect("it held it");
+    refused(clients.locks.acquire(numbered(8)).await, Code::AlreadyExists, "is already queued");
+    refused(clients.locks.acquire(numbered(0)).await, Code::AlreadyExists, "is already queued");
+    clients.release(&first.sequencer).await.expect("it held it");
     // A candidate's attempt number is stored separately from its value.
     let candidate = v1::LockAcquireRequest { value: "me".into(), ..numbered(9) };
-    let first = doors.locks.acquire(candidate.clone()).await.expect("free").into_inner();
-    let again = doors.locks.acquire(candidate).await.expect("its own").into_inner();
+    let first = clients.locks.acquire(candidate.clone()).await.expect("free").into_inner();
+    let again = clients.locks.acquire(candidate).await.expect("its own").into_inner();
     assert_eq!(again.sequencer, first.sequencer);
-    doors.release(&first.sequencer).await.expect("it held it");
-    let left = doors.sessions.list(v1::SessionListRequest::default()).await.expect("a list");
+    clients.release(&first.sequencer).await.expect("it held it");
+    let left = clients.sessions.list(v1::SessionListRequest::default()).await.expect("a list");
     assert!(left.into_inner().sessions[0].keys.is_empty(), "nothing is left behind");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_holders_have_a_sequencer() {
-    let mut doors = Doors::open().await;
-    let (a, b) = (doors.session("a", 1, 30).await, doors.session("b", 60, 0).await);
-    doors.locks.acquire(lock(a)).await.expect("free");
-    let mut waiting = doors.locks.clone();
+    let mut clients = Clients::open().await;
+    let (a, b) = (clients.session("a", 1, 30).await, clients.session("b", 60, 0).await);
+    clients.locks.acquire(lock(a)).await.expect("free");
+    let mut waiting = clients.locks.clone();
     let waits = tokio::spawn(async move { waiting.acquire(lock(b)).await });
-    let locks = &doors.locks;
+    let locks = &clients.locks;
     let described = async || {
         let describe = v1::LockDescribeRequest { name: "jobs".into() };
         locks.clone().describe(describe).await.expect("a description").into_inner()
@@ -388,14 +388,14 @@ async fn only_holders_have_a_sequencer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_unlock_skips_the_lock_delay() {
-    let mut doors = Doors::open().await;
-    let (a, b) = (doors.session("a", 60, 60).await, doors.session("b", 60, 0).await);
-    let held = doors.locks.acquire(lock(a)).await.expect("free").into_inner();
-    doors.etcd.unlock(v3lockpb::UnlockRequest { key: held.key }).await.expect("unlocked");
-    let next = doors.locks.acquire(lock(b)).await.expect("free").into_inner();
-    doors.release(&next.sequencer).await.expect("it held it");
-    let again = doors.locks.acquire(lock(a)).await.expect("free").into_inner();
-    assert!(doors.is_good(&again.sequencer).await);
+    let mut clients = Clients::open().await;
+    let (a, b) = (clients.session("a", 60, 60).await, clients.session("b", 60, 0).await);
+    let held = clients.locks.acquire(lock(a)).await.expect("free").into_inner();
+    clients.etcd.unlock(v3lockpb::UnlockRequest { key: held.key }).await.expect("unlocked");
+    let next = clients.locks.acquire(lock(b)).await.expect("free").into_inner();
+    clients.release(&next.sequencer).await.expect("it held it");
+    let again = clients.locks.acquire(lock(a)).await.expect("free").into_inner();
+    assert!(clients.is_good(&again.sequencer).await);
 }
 
 /// A lease always has the same key in a queue. A waiter must not mistake the holder's next entry,
@@ -424,76 +424,76 @@ async fn immediate_reacquire_queues_behind_other_waiters() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn timed_out_wait_leaves_no_queue_entry() {
-    let mut doors = Doors::open().await;
-    let (a, b) = (doors.session("a", 60, 0).await, doors.session("b", 60, 60).await);
+    let mut clients = Clients::open().await;
+    let (a, b) = (clients.session("a", 60, 0).await, clients.session("b", 60, 60).await);
     for round in 0..20 {
-        let held = doors.locks.acquire(lock(a)).await.expect("free").into_inner();
-        let mut waiting = doors.locks.clone();
+        let held = clients.locks.acquire(lock(a)).await.expect("free").into_inner();
+        let mut waiting = clients.locks.clone();
         let wait_ms = 20;
         let waits = tokio::spawn(async move {
             waiting.acquire(v1::LockAcquireRequest { wait_ms, ..lock(b) }).await
         });
         tokio::time::sleep(Duration::from_millis(10 + round % 12)).await;
-        doors.release(&held.sequencer).await.expect("it held it");
+        clients.release(&held.sequencer).await.expect("it held it");
         match waits.await.expect("the task") {
             Ok(held) => {
-                doors.release(&held.into_inner().sequencer).await.expect("it held it");
+                clients.release(&held.into_inner().sequencer).await.expect("it held it");
             }
             Err(e) => assert_eq!(e.code(), Code::DeadlineExceeded, "{e}"),
         }
         let describe = v1::LockDescribeRequest { name: "jobs".into() };
-        let seen = doors.locks.describe(describe).await.expect("a description").into_inner();
+        let seen = clients.locks.describe(describe).await.expect("a description").into_inner();
         assert!(seen.holders.is_empty() && seen.delays.is_empty(), "{seen:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reserved_names_and_unsupported_sequencers_are_refused() {
-    let mut doors = Doors::open().await;
-    let a = doors.session("a", 60, 0).await;
+    let mut clients = Clients::open().await;
+    let a = clients.session("a", 60, 0).await;
     for name in ["", "synod", "synod/session", "synod/session/1", "synod/service/x"] {
         let request = v1::LockAcquireRequest { name: name.into(), ..lock(a) };
-        let why = if name.is_empty() { "from 1 to" } else { "Synod's own" };
-        refused(doors.locks.acquire(request).await, Code::InvalidArgument, why);
+        let why = if name.is_empty() { "must have 1 to" } else { "reserved" };
+        refused(clients.locks.acquire(request).await, Code::InvalidArgument, why);
         let describe = v1::LockDescribeRequest { name: name.into() };
-        refused(doors.locks.describe(describe).await, Code::InvalidArgument, why);
+        refused(clients.locks.describe(describe).await, Code::InvalidArgument, why);
     }
     // The etcd APIs, which otherwise accept any key, refuse them too.
     let record = format!("synod/session/{a:x}");
     for name in ["synod/session", &record, "synod/service/web", "synod/claim", "synod/file/x"] {
-        let own = (Code::InvalidArgument, "Synod's own");
+        let own = (Code::InvalidArgument, "reserved");
         let lock = v3lockpb::LockRequest { name: name.to_owned().into(), lease: a };
-        refused(doors.etcd.lock(lock).await, own.0, own.1);
+        refused(clients.etcd.lock(lock).await, own.0, own.1);
         let unlock = v3lockpb::UnlockRequest { key: name.to_owned().into() };
-        refused(doors.etcd.unlock(unlock).await, own.0, own.1);
+        refused(clients.etcd.unlock(unlock).await, own.0, own.1);
         let name = bytes::Bytes::from(name.to_owned());
         let campaign = v3::CampaignRequest { name: name.clone(), lease: a, value: "v".into() };
-        refused(doors.elections.campaign(campaign).await, own.0, own.1);
+        refused(clients.elections.campaign(campaign).await, own.0, own.1);
         let leader = Some(v3::LeaderKey { name: name.clone(), key: name, rev: 1, lease: a });
         let proclaim = v3::ProclaimRequest { leader: leader.clone(), value: "v".into() };
-        refused(doors.elections.proclaim(proclaim).await, own.0, own.1);
+        refused(clients.elections.proclaim(proclaim).await, own.0, own.1);
         let resign = v3::ResignRequest { leader };
-        refused(doors.elections.resign(resign).await, own.0, own.1);
+        refused(clients.elections.resign(resign).await, own.0, own.1);
     }
-    refused(doors.locks.acquire(lock(0)).await, Code::InvalidArgument, "a session is needed");
+    refused(clients.locks.acquire(lock(0)).await, Code::InvalidArgument, "a session is needed");
     let mut request = Request::new(pb::LeaseGrantRequest { ttl: 9, id: 0 });
     request.metadata_mut().insert("synod-sequencer", "5:shared:1f:x".parse().expect("ASCII"));
-    refused(doors.leases.lease_grant(request).await, Code::InvalidArgument, "checks no");
+    refused(clients.leases.lease_grant(request).await, Code::InvalidArgument, "checks no");
     let mut request = Request::new(pb::RangeRequest { key: "x".into(), ..Default::default() });
     request.metadata_mut().insert("synod-sequencer", "5:shared:1f:x".parse().expect("ASCII"));
-    refused(doors.kv.range(request).await, Code::InvalidArgument, "checks no");
+    refused(clients.kv.range(request).await, Code::InvalidArgument, "checks no");
     let long =
         v1::SessionOpenRequest { ttl_s: 9_000_000_000, lock_delay_s: 1, ..Default::default() };
-    refused(doors.sessions.open(long).await, Code::OutOfRange, "too large lease TTL");
+    refused(clients.sessions.open(long).await, Code::OutOfRange, "too large lease TTL");
 }
 
 /// Plain writes cannot change Synod's internal keys, but etcd's lock calls work on them.
 #[tokio::test]
 async fn plain_writes_cannot_change_election_or_session_keys() {
-    let mut doors = Doors::open().await;
-    let holder = doors.session("holder", 60, 0).await;
-    let office = v1::LockAcquireRequest { name: "synod/office/web".into(), ..lock(holder) };
-    let held = doors.locks.acquire(office).await.expect("free").into_inner();
+    let mut clients = Clients::open().await;
+    let holder = clients.session("holder", 60, 0).await;
+    let leader_lock = v1::LockAcquireRequest { name: "synod/office/web".into(), ..lock(holder) };
+    let held = clients.locks.acquire(leader_lock).await.expect("free").into_inner();
     let delete = |key: &[u8], range_end: &[u8]| pb::DeleteRangeRequest {
         key: key.to_vec().into(),
         range_end: range_end.to_vec().into(),
@@ -509,51 +509,51 @@ async fn plain_writes_cannot_change_election_or_session_keys() {
         b"synod/handover/web",
     ] {
         let put = pb::PutRequest { key: key.to_vec().into(), ..Default::default() };
-        refused(doors.kv.put(put.clone()).await, Code::InvalidArgument, "and jobs only");
-        let done = doors.kv.delete_range(delete(key, b"")).await;
+        refused(clients.kv.put(put.clone()).await, Code::InvalidArgument, "and jobs only");
+        let done = clients.kv.delete_range(delete(key, b"")).await;
         refused(done, Code::InvalidArgument, "and jobs only");
         let request = Some(pb::request_op::Request::RequestPut(put));
         let txn = pb::TxnRequest { failure: vec![pb::RequestOp { request }], ..Default::default() };
-        refused(doors.kv.txn(txn).await, Code::InvalidArgument, "and jobs only");
+        refused(clients.kv.txn(txn).await, Code::InvalidArgument, "and jobs only");
     }
     // Deleting all keys works only when nothing is held.
     let all = || delete(b"\0", b"\0");
-    let done = doors.kv.delete_range(all()).await;
+    let done = clients.kv.delete_range(all()).await;
     refused(done, Code::FailedPrecondition, "nothing was deleted");
-    assert!(doors.is_good(&held.sequencer).await);
-    doors.put("fenced", &held.sequencer).await.expect("it holds");
-    doors.release(&held.sequencer).await.expect("it held");
+    assert!(clients.is_good(&held.sequencer).await);
+    clients.put("fenced", &held.sequencer).await.expect("it holds");
+    clients.release(&held.sequencer).await.expect("it held");
     // An etcd client joins the service's election queue.
     let etcds = v3lockpb::LockRequest { name: "synod/office/web".into(), lease: 0 };
-    let key = doors.etcd.lock(etcds).await.expect("free").into_inner().key;
+    let key = clients.etcd.lock(etcds).await.expect("free").into_inner().key;
     let unlock = v3lockpb::UnlockRequest { key };
-    doors.etcd.unlock(unlock).await.expect("unlocked");
+    clients.etcd.unlock(unlock).await.expect("unlocked");
     let close = v1::SessionCloseRequest { session: holder };
-    doors.sessions.close(close).await.expect("closed");
-    let deleted = doors.kv.delete_range(all()).await.expect("nothing is held").into_inner();
-    assert_eq!((deleted.deleted, doors.value().await), (1, String::new()));
+    clients.sessions.close(close).await.expect("closed");
+    let deleted = clients.kv.delete_range(all()).await.expect("nothing is held").into_inner();
+    assert_eq!((deleted.deleted, clients.value().await), (1, String::new()));
 }
 
 /// A sequencer includes the lock mode, and is invalid with any other mode.
 #[tokio::test]
 async fn sequencer_with_wrong_mode_is_rejected() {
-    let mut doors = Doors::open().await;
-    let holder = doors.session("holder", 60, 0).await;
+    let mut clients = Clients::open().await;
+    let holder = clients.session("holder", 60, 0).await;
     for (request, wrong) in [(lock(holder), "shared"), (shared(holder), "exclusive")] {
-        let held = doors.locks.acquire(request).await.expect("free").into_inner();
+        let held = clients.locks.acquire(request).await.expect("free").into_inner();
         let right = if wrong == "shared" { "exclusive" } else { "shared" };
         let other = held.sequencer.replace(right, wrong);
-        refused(doors.put("x", &other).await, Code::FailedPrecondition, "stale");
-        assert!(!doors.is_good(&other).await && doors.is_good(&held.sequencer).await);
-        doors.put("y", &held.sequencer).await.expect("it holds");
-        doors.release(&held.sequencer).await.expect("it held");
+        refused(clients.put("x", &other).await, Code::FailedPrecondition, "stale");
+        assert!(!clients.is_good(&other).await && clients.is_good(&held.sequencer).await);
+        clients.put("y", &held.sequencer).await.expect("it holds");
+        clients.release(&held.sequencer).await.expect("it held");
     }
 }
 
 /// Locks nested under a lock's name are not part of its queue, however many there are.
 #[tokio::test]
 async fn lock_ignores_many_nested_locks() {
-    let mut doors = Doors::open().await;
+    let mut clients = Clients::open().await;
     for page in 0..21 {
         let put = |n: usize| {
             // One lock with half of the keys, and many with one.
@@ -568,34 +568,34 @@ async fn lock_ignores_many_nested_locks() {
         for some in 0..10 {
             let success = (some * 100..some * 100 + 100).map(put).collect();
             let txn = pb::TxnRequest { success, ..Default::default() };
-            doors.kv.txn(txn).await.expect("written");
+            clients.kv.txn(txn).await.expect("written");
         }
     }
-    let (one, two) = (doors.session("one", 60, 0).await, doors.session("two", 60, 0).await);
+    let (one, two) = (clients.session("one", 60, 0).await, clients.session("two", 60, 0).await);
     let big = |session| v1::LockAcquireRequest { name: "big".into(), ..lock(session) };
-    let held = doors.locks.acquire(big(one)).await.expect("nobody is in the way").into_inner();
-    assert!(doors.is_good(&held.sequencer).await);
-    let before = doors.revision().await;
+    let held = clients.locks.acquire(big(one)).await.expect("nobody is in the way").into_inner();
+    assert!(clients.is_good(&held.sequencer).await);
+    let before = clients.revision().await;
     let tried = v1::LockAcquireRequest { r#try: true, ..big(two) };
-    refused(doors.locks.acquire(tried).await, Code::Aborted, "is held by one");
-    assert_eq!(doors.revision().await, before, "who only tries writes nothing");
+    refused(clients.locks.acquire(tried).await, Code::Aborted, "is held by one");
+    assert_eq!(clients.revision().await, before, "who only tries writes nothing");
     let describe = v1::LockDescribeRequest { name: "big".into() };
-    let seen = doors.locks.describe(describe).await.expect("an answer").into_inner();
+    let seen = clients.locks.describe(describe).await.expect("an answer").into_inner();
     assert_eq!((seen.holders.len(), seen.waiters.len()), (1, 0));
     assert_eq!(seen.holders[0].key, held.key);
 }
 
 #[tokio::test]
 async fn sessions_are_listed_page_by_page() {
-    let mut doors = Doors::open().await;
+    let mut clients = Clients::open().await;
     let mut opened = Vec::new();
     for n in 0..5 {
-        opened.push(doors.session(&format!("s{n}"), 60, 0).await);
+        opened.push(clients.session(&format!("s{n}"), 60, 0).await);
     }
     let (mut listed, mut after, mut pages) = (Vec::new(), 0, 0);
     loop {
         let page = v1::SessionListRequest { limit: 2, after };
-        let found = doors.sessions.list(page).await.expect("a list").into_inner();
+        let found = clients.sessions.list(page).await.expect("a list").into_inner();
         listed.extend(found.sessions.iter().map(|s| s.session));
         (after, pages) = (*listed.last().expect("sessions"), pages + 1);
         if !found.more {
@@ -609,14 +609,14 @@ async fn sessions_are_listed_page_by_page() {
 
 #[tokio::test]
 async fn instances_are_listed_page_by_page() {
-    let mut doors = Doors::open().await;
-    let mut services = ServiceClient::new(doors.node.channel().await);
+    let mut clients = Clients::open().await;
+    let mut services = ServiceClient::new(clients.node.channel().await);
     let mut registered = Vec::new();
     for (service, instance) in [("a", "1"), ("a", "2"), ("a-b", "1"), ("b", "1"), ("b", "2")] {
         let register = v1::ServiceRegisterRequest {
             service: service.into(),
             instance: instance.into(),
-            session: doors.session(instance, 60, 0).await,
+            session: clients.session(instance, 60, 0).await,
             ..Default::default()
         };
         services.register(register).await.expect("registered");
@@ -634,10 +634,10 @@ async fn instances_are_listed_page_by_page() {
     let (mut listed, mut more) = (Vec::<String>::new(), true);
     while more {
         let after = listed.last().cloned().unwrap_or_default();
-        let (page, goes_on) = list("", 2, &after).await;
+        let (page, has_more) = list("", 2, &after).await;
         assert!(page.len() <= 2);
         listed.extend(page);
-        more = goes_on;
+        more = has_more;
     }
     registered.sort();
     assert_eq!(listed, registered);

@@ -78,10 +78,8 @@ impl<R: ProtocolRules> Member<R> {
         if !self.may_campaign() {
             return self.reset_election_deadline();
         }
-        let why = match early {
-            true => CampaignReason::LeaderDisconnected,
-            false => CampaignReason::LeaderSilent,
-        };
+        let why =
+            if early { CampaignReason::LeaderDisconnected } else { CampaignReason::LeaderSilent };
         R::campaign(self, why, true);
     }
 

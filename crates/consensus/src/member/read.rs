@@ -58,9 +58,8 @@ impl<R: ProtocolRules> Member<R> {
     /// Returns the newest round that a quorum has acknowledged.
     fn acked_round(&self) -> u64 {
         let Some(lead) = &self.lead else { return 0 };
-        self.own.members().quorum_value(|id| match id == self.id {
-            true => u64::MAX,
-            false => lead.peers.get(&id).map_or(0, R::Peer::round),
+        self.own.members().quorum_value(|id| {
+            if id == self.id { u64::MAX } else { lead.peers.get(&id).map_or(0, R::Peer::round) }
         })
     }
 

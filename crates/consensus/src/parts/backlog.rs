@@ -178,9 +178,10 @@ impl Backlogs {
 /// starting at `from`.
 fn next_window(old: &Log, from: u64, entries: Entries) -> Option<Log> {
     let first_term = entries.first().filter(|e| e.index == from)?.term;
-    let (mut window, rest) = match from == old.last() + 1 {
-        true => (Log::new(old.last(), old.last_term()), entries),
-        false => (Log::new(from, first_term), entries.skip(1)),
+    let (mut window, rest) = if from == old.last() + 1 {
+        (Log::new(old.last(), old.last_term()), entries)
+    } else {
+        (Log::new(from, first_term), entries.skip(1))
     };
     let mut last = (window.last(), window.last_term());
     for entry in &rest {

@@ -78,9 +78,10 @@ impl Member<Paxos> {
     }
 
     pub(super) fn on_canvass(&mut self, from: NodeId, request: PrepareRequest) {
-        let verdict = match request.round <= self.own.round {
-            true => Err(VoteRefusal::OldTerm),
-            false => self.check_candidate(from, &request),
+        let verdict = if request.round <= self.own.round {
+            Err(VoteRefusal::OldTerm)
+        } else {
+            self.check_candidate(from, &request)
         };
         if let Err(why) = verdict {
             self.event(Event::VoteRefused { to: from, term: request.round, pre: true, why });
@@ -93,9 +94,10 @@ impl Member<Paxos> {
         if request.round != round {
             return self.event(Event::BadMessage { from, what: "prepare for another round" });
         }
-        let verdict = match round < self.own.round {
-            true => Err(VoteRefusal::OldTerm),
-            false => self.check_candidate(from, &request),
+        let verdict = if round < self.own.round {
+            Err(VoteRefusal::OldTerm)
+        } else {
+            self.check_candidate(from, &request)
         };
         let verdict = verdict.and_then(|()| {
             if round > self.own.round {
@@ -190,8 +192,8 @@ impl Member<Paxos> {
         // A continuation without the promise would leave a gap, and a duplicate promise would
         // restart the report.
         let at = self.own.recovery.reporting.get(&from).copied();
-        let goes_on = at.is_some() && at == report.accepted.first().map(|(_, e)| e.index);
-        if promise == at.is_some() || (!promise && !goes_on) {
+        let continues = at.is_some() && at == report.accepted.first().map(|(_, e)| e.index);
+        if promise == at.is_some() || (!promise && !continues) {
             return;
         }
         for (ballot, entry) in report.accepted {

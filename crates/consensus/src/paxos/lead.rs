@@ -391,9 +391,12 @@ impl Member<Paxos> {
             let from = self.own.slots.commit() + 1;
             lead.own.local_accepted =
                 self.own.slots.reach(from.max(lead.own.local_accepted + 1), lead.own.next - 1, own);
-            let reached = self.own.eras.at(from).quorum_value(|id| match id == self.id {
-                true => lead.own.local_accepted,
-                false => lead.peers.get(&id).map_or(0, |p| p.accepted.reach(from)),
+            let reached = self.own.eras.at(from).quorum_value(|id| {
+                if id == self.id {
+                    lead.own.local_accepted
+                } else {
+                    lead.peers.get(&id).map_or(0, |p| p.accepted.reach(from))
+                }
             });
             // Later slots have different voters.
             let reached = reached.min(self.own.eras.end_of(from)).min(lead.own.next - 1);

@@ -36,9 +36,10 @@ pub(super) struct Recovery {
 
 impl Recovery {
     pub fn record(&mut self, ballot: u64, entry: Entry) {
-        let keep = match planted("paxos: a value of a lower ballot is proposed again") {
-            true => |old: u64, new: u64| old <= new,
-            false => |old: u64, new: u64| old >= new,
+        let keep = if planted("paxos: a value of a lower ballot is proposed again") {
+            |old: u64, new: u64| old <= new
+        } else {
+            |old: u64, new: u64| old >= new
         };
         let known = self.values.get(&entry.index).is_some_and(|(b, _)| keep(*b, ballot));
         if !known {
@@ -92,8 +93,9 @@ impl Member<Paxos> {
         self.role = Role::Candidate;
         let others = self.own.members.all().into_iter().filter(|&id| id != self.id);
         let peers = others.map(|id| (id, Peer::new(self.now)));
-        let reign = PaxosLeader::new(commit + 1, poll.granted, self.now);
-        self.lead = Some(Box::new(Lead::new(peers, self.now, self.limits.heartbeat_ms, reign)));
+        let leader_state = PaxosLeader::new(commit + 1, poll.granted, self.now);
+        self.lead =
+            Some(Box::new(Lead::new(peers, self.now, self.limits.heartbeat_ms, leader_state)));
     }
 
     /// Resends requests to voters that have not promised. Messages may be lost, and recovery may
@@ -135,9 +137,8 @@ impl Member<Paxos> {
         }
         let slot = self.own.slots.commit() + 1;
         let promised = self.own.members.is_quorum(|id| lead.own.promised.contains(&id));
-        let answered = |id: &NodeId| match promised {
-            false => lead.own.promised.contains(id),
-            true => lead.has_accepted(*id, slot),
+        let answered = |id: &NodeId| {
+            if promised { lead.has_accepted(*id, slot) } else { lead.own.promised.contains(id) }
         };
         let voters = self.own.members.voters_except(self.id).into_iter();
         let missing = voters.filter(|id| !answered(id)).collect();

@@ -151,7 +151,7 @@ impl Slots {
         self.split(last + 1);
         let (from, to) = (self.run_position(first), self.run_position(last + 1));
         for old in self.runs.drain(from..to) {
-            assert!(!old.chosen && old.first > self.commit, "what is chosen stays");
+            assert!(!old.chosen && old.first > self.commit, "chosen values are never replaced");
             self.bytes -= old.entries.cost();
         }
         self.runs.insert(from, run);

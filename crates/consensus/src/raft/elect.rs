@@ -174,8 +174,9 @@ impl Member<Raft> {
         let last = self.own.log.last();
         let others = self.own.history.current().all().into_iter().filter(|&id| id != self.id);
         let peers = others.map(|id| (id, Progress::new(last, self.now)));
-        let reign = RaftLeader { first: last + 1 };
-        self.lead = Some(Box::new(Lead::new(peers, self.now, self.limits.heartbeat_ms, reign)));
+        let leader_state = RaftLeader { first: last + 1 };
+        self.lead =
+            Some(Box::new(Lead::new(peers, self.now, self.limits.heartbeat_ms, leader_state)));
         self.set_leader(Some(self.id));
         self.event(Event::BecameLeader { term: self.own.term, index: last + 1 });
         self.append_own(EntryKind::Noop, Bytes::new());

@@ -130,7 +130,7 @@ impl Member<Raft> {
 
     /// Removes the entries from `from` on.
     fn truncate(&mut self, from: u64) {
-        assert!(from > self.own.commit, "what is committed stays");
+        assert!(from > self.own.commit, "committed entries are never removed");
         self.own.log.truncate(from);
         self.persisted = self.persisted.min(from - 1);
         self.writes.cap_at(from - 1);

@@ -99,9 +99,8 @@ impl Member<Raft> {
         }
         let early = planted("raft: a leader counts itself before its own write");
         let (own, id) = (if early { self.own.log.last() } else { self.persisted }, self.id);
-        let has = |peer| match peer == id {
-            true => own,
-            false => lead.peers.get(&peer).map_or(0, Progress::matched),
+        let has = |peer| {
+            if peer == id { own } else { lead.peers.get(&peer).map_or(0, Progress::matched) }
         };
         let mut reached = self.own.history.current().quorum_value(has);
         if planted("raft: a change needs no quorum of the old voters") {

@@ -105,10 +105,8 @@ impl Member<Zab> {
             return;
         }
         let (own, id) = (self.persisted, self.id);
-        let has = |peer| match peer == id {
-            true => own,
-            false => lead.peers.get(&peer).map_or(0, |p| p.acked),
-        };
+        let has =
+            |peer| if peer == id { own } else { lead.peers.get(&peer).map_or(0, |p| p.acked) };
         let mut reached = self.own.members.now.quorum_value(has);
         if planted("zab: a change needs no quorum of the old voters") {
             reached = super::members::activated(&self.own.members.now).quorum_value(has);

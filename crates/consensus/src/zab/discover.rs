@@ -137,7 +137,7 @@ impl Member<Zab> {
         self.hard_changed();
         self.reset_election_deadline();
         let peers = self.voters().all().into_iter().filter(|&id| id != self.id);
-        let reign = ZabLeader {
+        let leader_state = ZabLeader {
             stage: Stage::Discovery,
             why,
             promised: BTreeMap::new(),
@@ -149,7 +149,8 @@ impl Member<Zab> {
             next_repeat: self.now.plus(self.limits.heartbeat_ms),
         };
         let peers = peers.map(|id| (id, Peer::new(self.now)));
-        self.lead = Some(Box::new(Lead::new(peers, self.now, self.limits.heartbeat_ms, reign)));
+        self.lead =
+            Some(Box::new(Lead::new(peers, self.now, self.limits.heartbeat_ms, leader_state)));
         for to in self.voters().all() {
             self.invite(to);
         }

@@ -112,9 +112,10 @@ impl Member<Zab> {
         l.next_send = now.plus(pause);
         let vote = l.vote;
         let silent = |l: &Looking, id: &NodeId| {
-            let said = l.notifications.get(id);
+            let reported = l.notifications.get(id);
             // Also notify the preferred candidate, which may have missed the vote.
-            !l.refused.contains_key(id) && (said.is_none_or(|s| !s.hears_you) || vote == Some(*id))
+            !l.refused.contains_key(id)
+                && (reported.is_none_or(|s| !s.hears_you) || vote == Some(*id))
         };
         let mut to = self.electors();
         let Some(l) = &self.own.looking else { return };

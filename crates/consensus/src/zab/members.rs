@@ -63,9 +63,10 @@ impl Member<Zab> {
 
     /// Returns the newest membership, which is joint until it is committed.
     fn effective(&self) -> Membership {
-        match self.own.history.index() > self.own.commit {
-            true => (**self.own.history.current()).clone(),
-            false => activated(self.own.history.current()),
+        if self.own.history.index() > self.own.commit {
+            (**self.own.history.current()).clone()
+        } else {
+            activated(self.own.history.current())
         }
     }
 

@@ -172,8 +172,11 @@ impl Member<Zab> {
 
     /// Removes the entries from `from` on, which conflict with `leader`'s history.
     fn truncate(&mut self, from: u64, leader: NodeId) {
-        assert!(from > self.own.commit, "what is committed stays");
-        assert!(self.own.current < self.own.accepted, "what was acknowledged in this epoch stays");
+        assert!(from > self.own.commit, "committed entries are never removed");
+        assert!(
+            self.own.current < self.own.accepted,
+            "entries acknowledged in this epoch are never removed"
+        );
         self.event(Event::LogTruncated { from, to: self.own.log.last(), leader });
         self.own.log.truncate(from);
         self.persisted = self.persisted.min(from - 1);
@@ -315,10 +318,7 @@ impl ProtocolRules for Zab {
     }
 
     fn campaign(m: &mut Member<Zab>, why: CampaignReason, pre: bool) {
-        match pre {
-            true => m.start_election(why, m.own.round + 1),
-            false => m.discover(why),
-        }
+        if pre { m.start_election(why, m.own.round + 1) } else { m.discover(why) }
     }
 
     fn step_down(m: &mut Member<Zab>, why: Option<StandDownReason>) {

@@ -137,9 +137,10 @@ impl Member<Zab> {
         let last = self.own.log.last();
         if !self.own.following.in_sync && self.own.current < self.own.accepted {
             if prev < self.own.commit || self.own.log.term(prev) != Some(term) {
-                let (index, term) = match prev < self.own.commit {
-                    true => (self.own.commit, self.own.log.term(self.own.commit).unwrap_or(term)),
-                    false => self.own.log.find_match_point(prev.min(last), term),
+                let (index, term) = if prev < self.own.commit {
+                    (self.own.commit, self.own.log.term(self.own.commit).unwrap_or(term))
+                } else {
+                    self.own.log.find_match_point(prev.min(last), term)
                 };
                 return self.send(from, Body::Diverged { index, term }, self.all_seq());
             }
@@ -160,9 +161,10 @@ impl Member<Zab> {
             return self.event(Event::BadMessage { from, what });
         }
         let matched = self.own.log.last();
-        let body = match self.own.current == self.own.accepted {
-            true => Body::Ack { matched },
-            false => Body::SyncAck { matched },
+        let body = if self.own.current == self.own.accepted {
+            Body::Ack { matched }
+        } else {
+            Body::SyncAck { matched }
         };
         let durable = matched <= self.persisted
             || planted("zab: a proposal is acknowledged before it is durable");
@@ -259,10 +261,8 @@ impl Member<Zab> {
         }
         let own = self.writes.done() >= lead.own.own_seq;
         let peers = &lead.peers;
-        let settled = |id| match id == self.id {
-            true => own,
-            false => peers.get(&id).is_some_and(|p| p.settled),
-        };
+        let settled =
+            |id| if id == self.id { own } else { peers.get(&id).is_some_and(|p| p.settled) };
         if self.own.members.now.is_quorum(settled) {
             self.establish();
         }

@@ -228,9 +228,10 @@ pub fn affected_reserved(op: &Op, jobs: bool) -> Result<AffectedReserved, KeyOwn
                     return Err(owner_of(&range.key).unwrap_or(KeyOwner::Records));
                 }
             };
-            let files = match range.end.is_empty() {
-                true => range.key.starts_with(FILES.as_bytes()),
-                false => range.overlaps(&prefix_range(FILES.as_bytes())),
+            let files = if range.end.is_empty() {
+                range.key.starts_with(FILES.as_bytes())
+            } else {
+                range.overlaps(&prefix_range(FILES.as_bytes()))
             };
             Ok(AffectedReserved { records, files, keyring: split_around_keyring(range).is_some() })
         }

@@ -240,7 +240,7 @@ mod tests {
     fn suspicion_is_per_sender_and_clears_on_heartbeat() {
         let mut listener = HeartbeatMonitor::new(PhiOptions::default(), LOOK_MS);
         (1..=2).for_each(|id| listener.track(id, 1_000, 0));
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for now in (0..20_000).step_by(LOOK_MS as usize) {
             if now % 250 == 0 {
                 listener.record_heartbeat(1, now);
@@ -248,12 +248,12 @@ mod tests {
             if now % 250 == 0 && !(10_000..15_000).contains(&now) {
                 listener.record_heartbeat(2, now);
             }
-            told.extend(listener.poll(now));
+            reported.extend(listener.poll(now));
         }
         let [LivenessChange::Suspected(2, hearing), LivenessChange::Recovered(2, silence)] =
-            told[..]
+            reported[..]
         else {
-            panic!("{told:?}")
+            panic!("{reported:?}")
         };
         assert!(
             hearing.suspected
@@ -273,17 +273,17 @@ mod tests {
     fn listener_pause_causes_no_suspicion() {
         let mut listener = HeartbeatMonitor::new(PhiOptions::default(), LOOK_MS);
         listener.track(1, 1_000, 0);
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for now in (0..30_000).step_by(LOOK_MS as usize) {
             if (10_000..13_000).contains(&now) {
                 continue;
             }
-            told.extend(listener.poll(now));
+            reported.extend(listener.poll(now));
             if now % 250 == 0 {
                 listener.record_heartbeat(1, now);
             }
         }
-        assert_eq!(told, []);
+        assert_eq!(reported, []);
     }
 
     #[test]
@@ -291,8 +291,8 @@ mod tests {
         let mut listener = HeartbeatMonitor::new(PhiOptions::default(), LOOK_MS);
         listener.track(1, 1_000, 0);
         let looks = (0..10_000).step_by(LOOK_MS as usize);
-        let told: Vec<LivenessChange> = looks.flat_map(|now| listener.poll(now)).collect();
-        let [LivenessChange::Suspected(1, hearing)] = told[..] else { panic!("{told:?}") };
+        let reported: Vec<LivenessChange> = looks.flat_map(|now| listener.poll(now)).collect();
+        let [LivenessChange::Suspected(1, hearing)] = reported[..] else { panic!("{reported:?}") };
         assert!((2_000..3_000).contains(&hearing.silence_ms), "{hearing:?}");
     }
 }

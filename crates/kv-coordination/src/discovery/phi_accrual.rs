@@ -127,8 +127,8 @@ impl PhiDetector {
     pub fn is_suspect(&self, now_ms: u64) -> bool {
         let threshold = self.options.threshold;
         // Skip the integration in the common case that the sender is not late.
-        let surely_not = |y: f64| y <= 0.0 && threshold > PHI_WHEN_DUE;
-        !self.lateness(now_ms).is_none_or(surely_not) && self.phi(now_ms) >= threshold
+        let below_threshold = |y: f64| y <= 0.0 && threshold > PHI_WHEN_DUE;
+        !self.lateness(now_ms).is_none_or(below_threshold) && self.phi(now_ms) >= threshold
     }
 
     /// Returns when the sender becomes suspected if no heartbeat arrives.

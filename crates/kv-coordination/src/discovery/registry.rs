@@ -166,13 +166,13 @@ impl fmt::Display for RegisterError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             RegisterError::Taken(session) => {
-                write!(f, "another session, {session:x}, is this instance")
+                write!(f, "session {session:x} has already registered this instance")
             }
             RegisterError::SessionInUse(instance) => {
-                write!(f, "its session is the instance {instance:?} already")
+                write!(f, "its session has already registered instance {instance:?}")
             }
             RegisterError::ModeMismatch(instance, mode) => {
-                write!(f, "the service is {mode}: its instance {instance:?} is")
+                write!(f, "the service is {mode}, as registered by instance {instance:?}")
             }
         }
     }
@@ -206,9 +206,10 @@ pub fn check_handover<'a>(
             None => Err(format!("{service} has no other healthy instance")),
         };
     }
-    match eligible.any(|i| i.instance == to) {
-        true => Ok(before),
-        false => Err(format!("{service} has no healthy instance {to}")),
+    if eligible.any(|i| i.instance == to) {
+        Ok(before)
+    } else {
+        Err(format!("{service} has no healthy instance {to}"))
     }
 }
 
@@ -236,14 +237,14 @@ pub fn handover_blocker(instances: &[Instance], before: &Instance, to: &str) -> 
         match (&i.silent, i.record.healthy) {
             (Some(_), _) => format!("silent: {why}"),
             (None, Some(_)) => format!("failing: {why}"),
-            (None, None) => "its health is not known".to_owned(),
+            (None, None) => "its health is unknown".to_owned(),
         }
     };
     if !to.is_empty() {
         return match instances.iter().find(|i| i.instance == to) {
             Some(i) if i.is_healthy() => None,
-            Some(i) => Some(format!("{to} has not followed: {}", describe(i))),
-            None => Some(format!("{to} has not followed: it is gone")),
+            Some(i) => Some(format!("{to} did not take over: {}", describe(i))),
+            None => Some(format!("{to} did not take over: it is no longer registered")),
         };
     }
     let others: Vec<_> = instances.iter().filter(|i| i.instance != before.instance).collect();
@@ -251,8 +252,9 @@ pub fn handover_blocker(instances: &[Instance], before: &Instance, to: &str) -> 
         return None;
     }
     let each: Vec<_> = others.iter().map(|i| format!("{}: {}", i.instance, describe(i))).collect();
-    let why = if each.is_empty() { "there is no other".to_owned() } else { each.join("; ") };
-    Some(format!("nobody has followed: {why}"))
+    let why =
+        if each.is_empty() { "there is no other instance".to_owned() } else { each.join("; ") };
+    Some(format!("no instance took over: {why}"))
 }
 
 /// Returns whether `own` can stop yielding leadership, because `to` (any other instance, if empty)
@@ -317,16 +319,17 @@ mod tests {
     }
 
     /// Instances: (name, session, active by token).
-    fn read(all: &[(&str, i64, i64)], office: (i64, i64)) -> Vec<Instance> {
+    fn read(all: &[(&str, i64, i64)], leader_lock: (i64, i64)) -> Vec<Instance> {
         let one = |(name, session, token): &(&str, i64, i64)| {
             pair(name, *session, &record(ActivePassive, *token != 0, *token))
         };
-        let lock_key = String::from_utf8(queue_key(office_of_web().as_bytes(), office.0).to_vec());
-        let places = [kv(lock_key.expect("text"), Bytes::new(), office.0, office.1)];
+        let lock_key =
+            String::from_utf8(queue_key(leader_lock_of_web().as_bytes(), leader_lock.0).to_vec());
+        let places = [kv(lock_key.expect("text"), Bytes::new(), leader_lock.0, leader_lock.1)];
         read_instances(&all.iter().map(one).collect::<Vec<_>>(), &[], &places)
     }
 
-    fn office_of_web() -> String {
+    fn leader_lock_of_web() -> String {
         leader_lock_name("web")
     }
 
@@ -359,13 +362,13 @@ mod tests {
         all[1].record.healthy = Some(false);
         all[1].record.why = "no disk".into();
         let why = handover_blocker(&all, &before, "b");
-        assert_eq!(why.as_deref(), Some("b has not followed: failing: no disk"));
+        assert_eq!(why.as_deref(), Some("b did not take over: failing: no disk"));
         assert_eq!(handover_blocker(&all, &before, ""), None, "c can");
         all[2].silent = Some("late".into());
         let why = handover_blocker(&all, &before, "");
         assert_eq!(
             why.as_deref(),
-            Some("nobody has followed: b: failing: no disk; c: silent: late")
+            Some("no instance took over: b: failing: no disk; c: silent: late")
         );
         all.truncate(1);
         assert!(handover_blocker(&all, &before, "b").is_some_and(|why| why.contains("gone")));

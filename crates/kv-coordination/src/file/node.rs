@@ -47,7 +47,7 @@ pub struct Damaged {
 impl fmt::Display for Damaged {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = String::from_utf8_lossy(&self.key);
-        write!(f, "what stands in key {key:?} is damaged: {}", self.reason)
+        write!(f, "the value of key {key:?} is corrupt: {}", self.reason)
     }
 }
 
@@ -71,11 +71,11 @@ impl Node {
         let bad = |reason| Damaged { key: kv.key.clone(), reason };
         let mut reader = Reader::new(kv.value.clone());
         if reader.u8("version").map_err(|_| bad("it is empty"))? != VERSION {
-            return Err(bad("it has another version"));
+            return Err(bad("unknown format version"));
         }
         let sum = reader.u32("checksum").map_err(|_| bad("it is too short"))?;
         if crc32c(&kv.value[HEADER_BYTES..]) != sum {
-            return Err(bad("its checksum is another"));
+            return Err(bad("checksum mismatch"));
         }
         let acl_generation = reader.varint("access list").map_err(|_| bad("it is too short"))?;
         let contents = reader.rest();

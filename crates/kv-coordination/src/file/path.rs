@@ -49,16 +49,16 @@ impl FromStr for FilePath {
             return Err(InvalidPath("it has more than 64 names"));
         }
         if text.split('/').any(str::is_empty) {
-            return Err(InvalidPath("a name in it is empty (no / at the ends, none twice)"));
+            return Err(InvalidPath("it has an empty name (a leading, trailing or doubled /)"));
         }
         if text.split('/').any(|name| name == "." || name == "..") {
-            return Err(InvalidPath("nothing stands for . and .. in it"));
+            return Err(InvalidPath(". and .. are not allowed"));
         }
         if text.chars().any(char::is_control) {
             return Err(InvalidPath("it has control characters"));
         }
         if text.split('/').next() == Some("synod") {
-            return Err(InvalidPath("what begins with synod/ is Synod's own"));
+            return Err(InvalidPath("the prefix synod/ is reserved"));
         }
         Ok(FilePath(text.into()))
     }

@@ -302,7 +302,7 @@ fn invalid_path_is_rejected_with_reason() {
         ("a//b", "is empty"),
         ("a/../b", ". and .."),
         ("a\n", "control characters"),
-        ("synod/x", "Synod's own"),
+        ("synod/x", "reserved"),
     ] {
         let e = text.parse::<FilePath>().expect_err(text).to_string();
         assert!(e.contains(why), "{text:?}: {e}");
@@ -353,10 +353,11 @@ proptest! {
     #[test]
     fn keys_belong_to_one_object(a in paths(), b in paths(), x in 1i64..99, y in 1i64..99) {
         let (a, b) = (path(&a), path(&b));
-        let inside = |range: &KeyRange, key: &[u8]| match range.end.is_empty() {
-            true => range.key == key,
-            false => key >= &range.key[..] && key < &range.end[..],
-        };
+        let inside = |range: &KeyRange, key: &[u8]| if range.end.is_empty() {
+range.key == key
+} else {
+key >= &range.key[..] && key < &range.end[..]
+};
         for one in [CacheKey::contents(a.clone()), CacheKey::children(a.clone())] {
             prop_assert_eq!(parse_mark(&one.mark(x)), Some(one.clone()));
             for other in [CacheKey::contents(b.clone()), CacheKey::children(b.clone())] {

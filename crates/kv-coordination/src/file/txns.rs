@@ -127,9 +127,10 @@ impl FileWrite {
                 all.push(range_is_empty(object.registrations()));
             }
         }
-        all.push(match exists {
-            true => key_exists(key.clone()),
-            false => compare_eq(key.clone(), CompareTarget::Create(0)),
+        all.push(if exists {
+            key_exists(key.clone())
+        } else {
+            compare_eq(key.clone(), CompareTarget::Create(0))
         });
         if let Expect::Generation(generation) = self.expect {
             all.push(compare_eq(key.clone(), CompareTarget::Mod(generation)));
@@ -196,13 +197,13 @@ impl FileWrite {
         if let Some(refused) = self.rejection(node, parent, child, holder) {
             return Some(AttemptOutcome::WriteRejection(refused));
         }
-        let is_there = node.is_some();
+        let is_present = node.is_some();
         let registered = [contents, names].map(|r| r.is_some());
-        let mut cached = self.objects(is_there);
+        let mut cached = self.objects(is_present);
         let mut number = 0..;
         cached.retain(|_| number.next().is_some_and(|n| registered[n]));
-        if is_there != exists || cached.is_empty() {
-            return Some(AttemptOutcome::Retry(is_there));
+        if is_present != exists || cached.is_empty() {
+            return Some(AttemptOutcome::Retry(is_present));
         }
         Some(AttemptOutcome::Cached(cached))
     }
@@ -279,13 +280,14 @@ pub fn register(object: &CacheKey, session: i64) -> TxnRequest {
     }
     let key = object.registration(session);
     let put = put(key, Bytes::new(), session);
-    let put = match planted("file: absence is cached without a registration") {
-        true => Op::Txn(TxnRequest {
+    let put = if planted("file: absence is cached without a registration") {
+        Op::Txn(TxnRequest {
             compare: vec![key_exists(object.path.key())],
             success: vec![put],
             failure: Vec::new(),
-        }),
-        false => put,
+        })
+    } else {
+        put
     };
     let read = || Op::Range(read_request(object));
     TxnRequest { compare: conditions, success: vec![put, read()], failure: vec![read()] }

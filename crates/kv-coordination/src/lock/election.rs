@@ -90,18 +90,18 @@ pub fn read_candidates(name: &[u8], kvs: Vec<KeyValue>) -> Vec<Candidate> {
     };
     let mut all: Vec<Candidate> = kvs.into_iter().filter_map(candidate).collect();
     let flat = planted("election: priorities do not count");
-    let blind = planted("election: a candidate's health does not count");
+    let ignore_health = planted("election: a candidate's health does not count");
     all.sort_by_key(|c| {
         let priority = if flat { 0 } else { c.record.priority };
-        (!c.record.healthy && !blind, Reverse(priority), c.since, c.session)
+        (!c.record.healthy && !ignore_health, Reverse(priority), c.since, c.session)
     });
     all
 }
 
 /// Returns the best candidate, if it is healthy.
 pub fn best_candidate(candidates: &[Candidate]) -> Option<&Candidate> {
-    let blind = planted("election: a candidate's health does not count");
-    candidates.first().filter(|c| c.record.healthy || blind)
+    let ignore_health = planted("election: a candidate's health does not count");
+    candidates.first().filter(|c| c.record.healthy || ignore_health)
 }
 
 /// A candidate's next action.
@@ -156,9 +156,10 @@ pub fn take_leadership(entry: &QueueEntry, since: i64, seen: i64) -> TxnRequest 
         result: CompareResult::Less,
     };
     let own = compare_eq(candidate_key(&entry.name, entry.session), CompareTarget::Create(since));
-    let compare = match planted("election: the candidates may have changed since") {
-        true => vec![own],
-        false => vec![unchanged, own],
+    let compare = if planted("election: the candidates may have changed since") {
+        vec![own]
+    } else {
+        vec![unchanged, own]
     };
     change_if(compare, vec![Op::Txn(enqueue(entry))])
 }

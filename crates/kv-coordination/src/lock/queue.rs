@@ -88,9 +88,10 @@ pub fn queue_status(queue: &[Contender], key: &[u8], token: i64) -> QueueStatus 
     };
     let mut older = queue.iter().rev().filter(|c| c.kv.create_revision < me.kv.create_revision);
     let nearest = planted("lock: a sharer looks only at the one before it");
-    let found = match nearest {
-        true => older.next().filter(|other| blocks(queue, other, me)),
-        false => older.find(|other| blocks(queue, other, me)),
+    let found = if nearest {
+        older.next().filter(|other| blocks(queue, other, me))
+    } else {
+        older.find(|other| blocks(queue, other, me))
     };
     match found {
         Some(other) => QueueStatus::WaitsFor(other.kv.key.clone()),

@@ -115,9 +115,10 @@ pub fn enqueue(entry: &QueueEntry) -> TxnRequest {
     let queue_is_empty = Compare {
         range: prefix_range(&queue_prefix(&entry.name)),
         target: CompareTarget::Create(1),
-        result: match planted("lock: a queue that is not empty counts as empty") {
-            true => CompareResult::NotEqual,
-            false => CompareResult::Less,
+        result: if planted("lock: a queue that is not empty counts as empty") {
+            CompareResult::NotEqual
+        } else {
+            CompareResult::Less
         },
     };
     let granted = TxnRequest {

@@ -242,7 +242,7 @@ fn slow_sender_sends_keepalives() {
     flow(&mut one, &mut to, 1_000);
     assert!(one.cell.transfers.sending[&RECEIVER].unacked.is_empty());
     let (half, idle) = (to.cell.stream_active_ms() / 2, CellLimits::default().snapshot_idle_ms);
-    let go_on = |one: &mut Member, to: &mut Member, ms: u64| {
+    let advance_to = |one: &mut Member, to: &mut Member, ms: u64| {
         for _ in 0..ms / half {
             one.wait(half);
             to.wait(half);
@@ -250,11 +250,11 @@ fn slow_sender_sends_keepalives() {
             assert!(one.is_sending());
         }
     };
-    go_on(&mut one, &mut to, idle - half);
+    advance_to(&mut one, &mut to, idle - half);
     two.begin();
     flow(&mut two, &mut to, 9);
     assert_eq!(to.receives_from(), Some(NodeId(1)));
-    go_on(&mut one, &mut to, 4 * half);
+    advance_to(&mut one, &mut to, 4 * half);
     two.begin();
     flow(&mut two, &mut to, 9);
     assert_eq!(to.receives_from(), Some(NodeId(2)));

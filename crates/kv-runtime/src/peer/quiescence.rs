@@ -48,7 +48,7 @@ impl QuiesceSignal {
 
     pub fn decode(mut payload: Bytes) -> io::Result<QuiesceSignal> {
         if payload.len() < 17 {
-            return Err(io::Error::other("a word about rest is too short"));
+            return Err(io::Error::other("truncated quiescence message"));
         }
         let kind = match payload.get_u8() {
             0 => SignalKind::Propose,
@@ -169,7 +169,7 @@ mod tests {
         last: 9,
     };
 
-    fn said(kind: SignalKind) -> QuiesceSignal {
+    fn signal_of(kind: SignalKind) -> QuiesceSignal {
         QuiesceSignal { kind, term: 2, last: 9 }
     }
 
@@ -184,12 +184,12 @@ mod tests {
                 && leader.should_propose(1_010, &lead)
                 && !leader.should_propose(1_060, &lead)
         );
-        let ask = (NodeId(1), said(SignalKind::Propose));
+        let ask = (NodeId(1), signal_of(SignalKind::Propose));
         assert_eq!(follower.on_signal(1_011, ask, &STAND, &others), Some(SignalKind::Ack));
         assert!(follower.is_quiesced());
-        leader.on_signal(1_012, (NodeId(2), said(SignalKind::Ack)), &lead, &others);
+        leader.on_signal(1_012, (NodeId(2), signal_of(SignalKind::Ack)), &lead, &others);
         assert!(!leader.is_quiesced(), "the other one is awake");
-        leader.on_signal(1_013, (NodeId(3), said(SignalKind::Ack)), &lead, &others);
+        leader.on_signal(1_013, (NodeId(3), signal_of(SignalKind::Ack)), &lead, &others);
         assert!(leader.is_quiesced());
         // The shard's clock resumes from where it paused.
         assert!(leader.wake(5_013) && !leader.wake(5_014));
@@ -214,8 +214,8 @@ mod tests {
     fn quiescence_signals_round_trip() {
         for kind in [SignalKind::Propose, SignalKind::Ack, SignalKind::Wake] {
             let mut out = Vec::new();
-            said(kind).encode(&mut out);
-            assert_eq!(QuiesceSignal::decode(out.into()).unwrap(), said(kind));
+            signal_of(kind).encode(&mut out);
+            assert_eq!(QuiesceSignal::decode(out.into()).unwrap(), signal_of(kind));
         }
         assert!(QuiesceSignal::decode(Bytes::new()).is_err());
     }

@@ -50,7 +50,7 @@ impl RelayedMessage {
 
     pub fn decode(mut payload: Bytes) -> io::Result<RelayedMessage> {
         if payload.len() < 24 {
-            return Err(io::Error::other("a message to be passed on has no address"));
+            return Err(io::Error::other("a relayed message has no destination"));
         }
         let (from, incarnation) = (NodeId(payload.get_u64_le()), payload.get_u64_le());
         Ok(RelayedMessage { from, incarnation, to: NodeId(payload.get_u64_le()), payload })

@@ -81,7 +81,7 @@ async fn accept(listener: TcpListener, registry: Arc<CellRegistry>, tls: Option<
         match listener.accept().await {
             Ok((stream, from)) => {
                 let Some(guard) = pending.enter(from.ip()) else {
-                    tracing::debug!(address = %from, "too many connections have not said what they want");
+                    tracing::debug!(address = %from, "too many connections are waiting for their handshake");
                     continue;
                 };
                 let (registry, tls) = (registry.clone(), tls.clone());
@@ -137,7 +137,9 @@ async fn handle_handshake(
             FIRST_CELL
         };
         if registry.was_member(cell) {
-            return Err(io::Error::other("a peer asks while the data are being opened"));
+            return Err(io::Error::other(
+                "a peer connected while the data directory is being opened",
+            ));
         }
         return write_json(&mut stream, &HandshakeResponse::Fresh).await;
     };
@@ -151,7 +153,7 @@ async fn handle_handshake(
             let response = if cluster == handle.cluster_id() {
                 rejoin(&handle, member).await
             } else {
-                HandshakeResponse::Refused { why: "that is another cluster".into() }
+                HandshakeResponse::Refused { why: "cluster id mismatch".into() }
             };
             write_json(&mut stream, &response).await
         }

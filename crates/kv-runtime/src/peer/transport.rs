@@ -435,7 +435,7 @@ async fn dial_loop(handshake: impl Fn() -> Handshake, context: DialContext) {
             Ok(DialOutcome::WrongMember(why)) => {
                 tracing::debug!(url = %url, error = why, "a peer refuses")
             }
-            Ok(DialOutcome::Silent) => tracing::debug!(url = %url, "a peer says nothing"),
+            Ok(DialOutcome::Silent) => tracing::debug!(url = %url, "a peer is not responding"),
             Err(e) => tracing::debug!(url = %url, error = %e, "cannot reach a peer"),
         }
         sleep(backoff).await;
@@ -486,7 +486,11 @@ async fn send_handshake(
             let host = address(url).rsplit_once(':').map_or(url, |(host, _)| host);
             tls.connect(host, stream).await?
         }
-        (true, None) => return Err(io::Error::other("it wants TLS, and this member has none")),
+        (true, None) => {
+            return Err(io::Error::other(
+                "the peer requires TLS, which this member has not configured",
+            ));
+        }
     };
     stream.write_all(MAGIC).await?;
     write_json(&mut stream, handshake).await?;

@@ -34,7 +34,7 @@ pub(crate) fn begin(config: &MemberConfig) -> Result<Option<String>, StartError>
         return Ok(None);
     }
     let Some(what) = find_corruption(config)? else {
-        tracing::info!("nothing to rebuild: the data are whole");
+        tracing::info!("nothing to rebuild: the data is intact");
         return Ok(None);
     };
     let others = config.initial_cluster.iter().filter(|(name, _)| *name != config.name);
@@ -46,7 +46,7 @@ pub(crate) fn begin(config: &MemberConfig) -> Result<Option<String>, StartError>
         )));
     }
     tracing::warn!(error = what, "the data are damaged");
-    write_atomically(&marker, b"").map_err(fail("cannot mark that the data are set aside"))?;
+    write_atomically(&marker, b"").map_err(fail("cannot write the rebuild marker"))?;
     sync_dir(dir).map_err(fail("cannot sync the data directory"))?;
     set_aside(dir)?;
     Ok(Some(String::new()))
@@ -54,7 +54,8 @@ pub(crate) fn begin(config: &MemberConfig) -> Result<Option<String>, StartError>
 
 /// Removes the marker once the member's new ID is durable.
 pub(crate) fn end(dir: &Path) -> Result<(), StartError> {
-    std::fs::remove_file(dir.join(REBUILD_MARKER)).map_err(fail("cannot take the mark away"))?;
+    std::fs::remove_file(dir.join(REBUILD_MARKER))
+        .map_err(fail("cannot remove the rebuild marker"))?;
     sync_dir(dir).map_err(fail("cannot sync the data directory"))
 }
 

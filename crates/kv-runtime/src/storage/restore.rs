@@ -53,7 +53,8 @@ impl RestoreTarget {
         protocol: Protocol,
     ) -> Result<RestoreTarget, StartError> {
         if dir.join("member.json").exists() || has_journal(dir) {
-            let what = format!("{} already holds a node's data: name another", dir.display());
+            let what =
+                format!("{} already holds a node's data: choose another directory", dir.display());
             return Err(StartError(what));
         }
         if std::fs::read_dir(dir.join(CELLS_DIR)).is_ok_and(|mut cells| cells.next().is_some()) {
@@ -81,12 +82,12 @@ impl RestoreTarget {
             token,
             protocol,
         )?;
-        std::fs::create_dir_all(dir).map_err(fail("cannot make the data directory"))?;
+        std::fs::create_dir_all(dir).map_err(fail("cannot create the data directory"))?;
         write_atomically(&dir.join(RESTORE_MARKER), b"")
             .map_err(fail("cannot begin the restore"))?;
         let mut store = DiskStore::open(dir.join("state"), DiskOptions::default())
-            .map_err(fail("cannot make the state"))?;
-        store.stage_begin().map_err(fail("cannot fill the state"))?;
+            .map_err(fail("cannot create the state store"))?;
+        store.stage_begin().map_err(fail("cannot import the snapshot"))?;
         let (dir, name, token) = (dir.to_owned(), name.to_owned(), token.to_owned());
         let initial_cluster = initial_cluster.to_vec();
         Ok(RestoreTarget { dir, store, is_staging: true, name, initial_cluster, token, protocol })
@@ -100,7 +101,7 @@ impl RestoreTarget {
     /// Adds a batch of the snapshot's key-value pairs.
     pub fn put(&mut self, pairs: Vec<(Space, Bytes, Bytes)>) -> Result<(), StartError> {
         if self.is_staging {
-            return self.store.stage_put(pairs).map_err(fail("cannot fill the state"));
+            return self.store.stage_put(pairs).map_err(fail("cannot import the snapshot"));
         }
         let ops = pairs.into_iter().map(|(space, key, value)| (space, key, Some(value))).collect();
         self.change(|_| Ok(StoreBatch { ops }))
@@ -113,13 +114,14 @@ impl RestoreTarget {
     ) -> Result<(), StartError> {
         self.end_staging()?;
         let batch = change(&self.store.view()).map_err(fail("cannot read the state"))?;
-        self.store.commit(batch).map_err(fail("cannot fill the state"))
+        self.store.commit(batch).map_err(fail("cannot import the snapshot"))
     }
 
     fn end_staging(&mut self) -> Result<(), StartError> {
-        match std::mem::take(&mut self.is_staging) {
-            true => self.store.stage_swap().map_err(fail("cannot complete the state")),
-            false => Ok(()),
+        if std::mem::take(&mut self.is_staging) {
+            self.store.stage_swap().map_err(fail("cannot complete the state"))
+        } else {
+            Ok(())
         }
     }
 
@@ -185,9 +187,10 @@ impl RestoreTarget {
             let protocol = cell.protocol.parse().unwrap_or(self.protocol);
             let mut target =
                 RestoreTarget::create(&dir, &self.name, &self.initial_cluster, &token, protocol)?;
-            match saved.contains(&cell.name.as_str()) {
-                true => fill(&cell.name, &mut target)?,
-                false => empty.push((cell.name.clone(), cell.prefix.clone())),
+            if saved.contains(&cell.name.as_str()) {
+                fill(&cell.name, &mut target)?
+            } else {
+                empty.push((cell.name.clone(), cell.prefix.clone()))
             }
             target.finish(bump)?;
         }
@@ -206,7 +209,7 @@ impl RestoreTarget {
         write_atomically(&self.dir.join("member.json"), &json)
             .map_err(fail("cannot write member.json"))?;
         std::fs::remove_file(self.dir.join(RESTORE_MARKER))
-            .map_err(fail("cannot end the restore"))?;
+            .map_err(fail("cannot finish the restore"))?;
         sync_dir(&self.dir).map_err(fail("cannot sync the data directory"))?;
         Ok((state.revision(), empty))
     }
@@ -259,10 +262,10 @@ mod tests {
 
     #[test]
     fn interrupted_restore_is_detected_and_can_be_repeated() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let cluster = [("a".to_owned(), "http://127.0.0.1:1".to_owned())];
         let create = || RestoreTarget::create(dir.path(), "a", &cluster, "t", Protocol::Raft);
-        let left = create().expect("an empty folder").scratch_dir().join("download");
+        let left = create().expect("an empty directory").scratch_dir().join("download");
         std::fs::write(&left, "keys").expect("space");
         assert!(is_half_restored(dir.path()));
         create().expect("again").finish(0).expect("it is whole");

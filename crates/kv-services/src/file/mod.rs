@@ -66,7 +66,7 @@ async fn read_object(cell: &Keyspace, object: &CacheKey, session: i64) -> Result
     let registering = cell.commit_txn(register(object, session)).await;
     let (result, at) = registering.map_err(|e| e.or_no_session(session))?;
     let (registered, found) = parse_registration(result)
-        .ok_or_else(|| Error::Internal("a registration was answered with something else".into()))?;
+        .ok_or_else(|| Error::Internal("unexpected response to a cache registration".into()))?;
     let value = decode_complete(object, &found)?;
     let metrics = cell.file_metrics();
     if registered {
@@ -177,13 +177,14 @@ pub async fn list(cell: &Keyspace, r: ListRequest) -> Result<ListResponse> {
     let list = async {
         let is_page = r.limit != 0 || !r.after.is_empty();
         if r.limit < 0 || is_page && r.cache_for != 0 {
-            let why = "limit is not negative, and a part of the names is not cached";
+            let why = "limit must not be negative, and a partial listing cannot be cached";
             return Err(Error::Invalid(why.into()));
         }
         let object = CacheKey::children(path);
-        let (ObjectRead { value, registered, at }, more) = match is_page {
-            true => read_children_page(cell, &object, r.limit, &r.after).await?,
-            false => (read_object(cell, &object, r.cache_for).await?, false),
+        let (ObjectRead { value, registered, at }, more) = if is_page {
+            read_children_page(cell, &object, r.limit, &r.after).await?
+        } else {
+            (read_object(cell, &object, r.cache_for).await?, false)
         };
         let CachedValue::Children(children) = value else {
             return Err(Error::Internal("no names were read".into()));

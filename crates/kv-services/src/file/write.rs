@@ -39,7 +39,7 @@ impl Drop for MarkLease {
         spawn(async move {
             // If this fails, the lease expires shortly anyway.
             if let Err(e) = lease::revoke(&cell, id).await {
-                tracing::debug!(error = %e, "ending the marks of a write failed");
+                tracing::debug!(error = %e, "cannot clear the markers of a write");
             }
         });
     }
@@ -219,9 +219,9 @@ async fn write_file(cell: &Keyspace, write: FileWrite, deadline: Instant) -> Res
             WriteStep::Run(txn) => {
                 let result;
                 (result, at) = cell.commit_txn(txn).await.map_err(|e| e.or_no_session(session))?;
-                writer.on_txn_result(&result, at.revision).ok_or_else(|| {
-                    Error::Internal("a write was answered with something else".into())
-                })?;
+                writer
+                    .on_txn_result(&result, at.revision)
+                    .ok_or_else(|| Error::Internal("unexpected response to a write".into()))?;
             }
             WriteStep::GrantLease => {
                 cell.file_metrics().waits.inc();
@@ -295,7 +295,7 @@ async fn count_registrations(cell: &Keyspace, objects: &[CacheKey]) -> Result<(i
 fn invalidation_timeout_error(path: &FilePath, (count, session): (i64, i64)) -> Error {
     let path = path.as_str();
     Error::TimedOut(format!(
-        "caches that did not let go of {path:?} in time: {count} (session {session:x} is one); nothing \
+        "{count} caches did not release {path:?} in time (including session {session:x}); nothing \
          was written"
     ))
 }
@@ -312,15 +312,15 @@ fn rejection_error(path: &FilePath, why: &WriteRejection) -> Error {
             format!("node {path:?} is of generation {generation}")
         }
         WriteRejection::NoParent => {
-            format!("there is no node above {path:?}: make it first, or ask for parents")
+            format!("there is no node above {path:?}: create it first, or ask for parents")
         }
         WriteRejection::EphemeralParent => {
-            format!("the node above {path:?} ends with a session, and so has no children")
+            format!("the node above {path:?} is ephemeral and cannot have children")
         }
         WriteRejection::HasChildren => format!("node {path:?} has children"),
-        WriteRejection::OtherSession(0) => format!("node {path:?} ends with no session"),
+        WriteRejection::OtherSession(0) => format!("node {path:?} is not ephemeral"),
         WriteRejection::OtherSession(session) => {
-            format!("node {path:?} ends with session {session:x}")
+            format!("node {path:?} is ephemeral and belongs to session {session:x}")
         }
         WriteRejection::Stale => "the sequencer is stale".into(),
     })

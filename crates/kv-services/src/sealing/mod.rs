@@ -105,9 +105,10 @@ impl Sealer {
     /// or this node may not yet know that the cluster is sealed.
     pub fn seal(&self, name: &[u8], value: &[u8]) -> Result<Bytes> {
         let keyring = self.keyring()?;
-        match keyring.is_empty() {
-            true => Ok(Bytes::copy_from_slice(value)),
-            false => keyring.seal(name, value),
+        if keyring.is_empty() {
+            Ok(Bytes::copy_from_slice(value))
+        } else {
+            keyring.seal(name, value)
         }
     }
 
@@ -224,8 +225,9 @@ async fn try_rotate(
             txn.success.push(put(key, keyring.seal(key.as_bytes(), value)?, 0));
         }
     }
-    match cell.commit_txn(txn).await?.0.succeeded {
-        true => Ok(()),
-        false => Err(Error::Unavailable("the secrets were changed meanwhile: try again".into())),
+    if cell.commit_txn(txn).await?.0.succeeded {
+        Ok(())
+    } else {
+        Err(Error::Unavailable("the secrets were changed meanwhile: try again".into()))
     }
 }

@@ -94,7 +94,7 @@ async fn lock_errors_identify_their_cause() {
     assert_eq!(refused.kind(), ErrorCode::InvalidArgument);
     let unknown = lock::acquire(&cell, acquire(7)).await.expect_err("no such session");
     assert_eq!(unknown, Error::NoSession(7));
-    assert_eq!(unknown.to_string(), "synod: there is no session 7: it ended or never was");
+    assert_eq!(unknown.to_string(), "synod: there is no session 7: it has ended or never existed");
     let (one, other) = (open(&cell).await, open(&cell).await);
     let held = lock::acquire(&cell, acquire(one)).await.expect("free");
     assert_eq!((held.sequencer.session, held.sequencer.mode), (one, Mode::Exclusive));

@@ -312,12 +312,11 @@ mod tests {
         for (i, n) in changes.iter().enumerate() {
             let (key, mut batch) = (key(*n), StoreBatch::default());
             let created = keys.insert(key.clone());
-            match created {
-                true => batch.put(Space::Latest, key.clone(), Bytes::new()),
-                false => {
-                    keys.remove(&key);
-                    batch.remove(Space::Latest, key.clone());
-                }
+            if created {
+                batch.put(Space::Latest, key.clone(), Bytes::new())
+            } else {
+                keys.remove(&key);
+                batch.remove(Space::Latest, key.clone());
             }
             store.commit(batch).expect("a commit");
             status.record(&key, created);
@@ -352,9 +351,10 @@ mod tests {
         let mut store = MemStore::new();
         for (i, n) in all.iter().enumerate() {
             let mut batch = StoreBatch::default();
-            match i < 20_000 {
-                true => batch.put(Space::Latest, key(*n), Bytes::new()),
-                false => batch.remove(Space::Latest, key(*n)),
+            if i < 20_000 {
+                batch.put(Space::Latest, key(*n), Bytes::new())
+            } else {
+                batch.remove(Space::Latest, key(*n))
             }
             store.commit(batch).expect("a commit");
             status.record(&key(*n), i < 20_000);

@@ -195,7 +195,7 @@ impl HistoryRecord {
         }
         let live = LiveRecord::read(key, r)?;
         if live.position() != position {
-            return Err(StoreError::corrupt("an event stands at another's place in history"));
+            return Err(StoreError::corrupt("an event is stored under the wrong history key"));
         }
         Ok(HistoryRecord { deleted, kv: live.kv, sub: live.sub, prev, garbage })
     }

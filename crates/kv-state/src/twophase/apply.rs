@@ -174,7 +174,7 @@ impl<S: Store> StateMachine<S> {
             let ops = unconditional_txn(without_reads(branch(&part.txn, succeeded)));
             if let Err(error) = self.apply_txn(&ops)? {
                 return Err(StoreError::corrupt(format!(
-                    "what a transaction over several cells was promised cannot be done: {error:?}"
+                    "cannot apply a prepared cross-cell transaction: {error:?}"
                 )));
             }
         }

@@ -140,9 +140,10 @@ struct LockTable {
 
 impl LockTable {
     fn add(&mut self, id: TxnId, range: KeyRange, lock: LockMode) {
-        match range.end.is_empty() {
-            true => self.keys.entry(range.key).or_default().push((id, lock)),
-            false => self.ranges.push((range, id, lock)),
+        if range.end.is_empty() {
+            self.keys.entry(range.key).or_default().push((id, lock))
+        } else {
+            self.ranges.push((range, id, lock))
         }
     }
 
@@ -284,9 +285,10 @@ impl PreparedTxns {
             if !writes && planted("txn: what is only read is not locked") {
                 continue;
             }
-            let range = match planted("txn: of a range one key is locked") {
-                true => KeyRange { end: Bytes::new(), ..range },
-                false => range,
+            let range = if planted("txn: of a range one key is locked") {
+                KeyRange { end: Bytes::new(), ..range }
+            } else {
+                range
             };
             self.locks.add(
                 part.id,

@@ -77,9 +77,10 @@ impl Acl {
 
     /// Returns the entries as ZooKeeper reports them.
     pub fn entries(&self) -> Vec<AclEntry> {
-        match self.0.is_empty() {
-            true => vec![AclEntry { perms: perms::ALL, grantee: AuthId::ANYONE }],
-            false => self.0.clone(),
+        if self.0.is_empty() {
+            vec![AclEntry { perms: perms::ALL, grantee: AuthId::ANYONE }]
+        } else {
+            self.0.clone()
         }
     }
 }

@@ -183,12 +183,11 @@ impl<S: Store> DryRun<'_, S> {
         let parent_node = self.node(parent)?;
         self.check_acl(parent, perms::CREATE)?;
         let counts = self.counts(parent)?;
-        let path = match sequential {
-            true => {
-                let number = format!("{:010}", counts.created as i32);
-                join_path(parent, &[name, number.as_bytes()].concat())
-            }
-            false => join_path(parent, name),
+        let path = if sequential {
+            let number = format!("{:010}", counts.created as i32);
+            join_path(parent, &[name, number.as_bytes()].concat())
+        } else {
+            join_path(parent, name)
         };
         if path.len() > ZNODE_PATH_MAX {
             return Err(ZnodeError::TooLong.into());

@@ -12,11 +12,11 @@ struct Member {
     state: StateMachine<MemStore>,
     recent: RecentRevisions,
     watches: WatchDispatcher<()>,
-    told: Told,
+    delivered: Delivered,
 }
 
 /// The revisions delivered to each watch.
-struct Told {
+struct Delivered {
     revisions: BTreeMap<WatchKey, Vec<i64>>,
     /// The revision from which each lagging watch must read history.
     behind: BTreeMap<WatchKey, i64>,
@@ -24,7 +24,7 @@ struct Told {
     room: usize,
 }
 
-impl WatchSink<()> for Told {
+impl WatchSink<()> for Delivered {
     fn on_events(
         &mut self,
         watch: WatchKey,
@@ -58,12 +58,12 @@ fn delete(key: &'static str) -> Command {
 
 impl Member {
     fn new(room: usize) -> Member {
-        let told = Told { revisions: BTreeMap::new(), behind: BTreeMap::new(), room };
+        let delivered = Delivered { revisions: BTreeMap::new(), behind: BTreeMap::new(), room };
         Member {
             state: state(),
             recent: RecentRevisions::new(1, 1 << 20),
             watches: WatchDispatcher::new(1),
-            told,
+            delivered,
         }
     }
 
@@ -79,7 +79,7 @@ impl Member {
 
     fn tell(&mut self) {
         let since = self.recent.since(self.watches.position());
-        self.watches.dispatch(since, self.recent.newest(), &mut self.told);
+        self.watches.dispatch(since, self.recent.newest(), &mut self.delivered);
     }
 
     /// Adds a watch that starts at the given revision.
@@ -87,7 +87,8 @@ impl Member {
         let (range, no) = (everything(), false);
         let follower =
             SyncedWatcher { queue: (), range, next, no_put: no, no_delete: no, prev_kv: false };
-        let joined = self.watches.join(watch, follower, |r| self.recent.since(r), &mut self.told);
+        let joined =
+            self.watches.join(watch, follower, |r| self.recent.since(r), &mut self.delivered);
         assert!(joined.is_ok(), "it is not behind");
     }
 
@@ -119,7 +120,7 @@ fn progress_notification_never_overtakes_events() {
     assert_eq!(member.watches.progress(&[1]), Some(2));
     member.puts(2);
     member.tell();
-    assert_eq!(member.told.revisions[&1], [2, 3], "its queue is full");
+    assert_eq!(member.delivered.revisions[&1], [2, 3], "its queue is full");
     assert_eq!(member.watches.progress(&[1]), None);
 }
 
@@ -132,12 +133,12 @@ fn snapshot_install_does_not_rewind_watches() {
     cut_off.tell();
     leader.puts(6);
     cut_off.replace_by(&leader);
-    assert_eq!(cut_off.told.behind[&1], 5);
+    assert_eq!(cut_off.delivered.behind[&1], 5);
     assert_eq!(cut_off.history(5), Ok(vec![(5, false), (6, false), (7, false)]));
     cut_off.watch(1, 8);
     cut_off.puts(1);
     cut_off.tell();
-    assert_eq!(cut_off.told.revisions[&1], [2, 3, 4, 8]);
+    assert_eq!(cut_off.delivered.revisions[&1], [2, 3, 4, 8]);
 }
 
 /// etcd #17529: a starved stream lost the events between its queue and history.
@@ -149,9 +150,9 @@ fn starved_watch_misses_no_events() {
         member.puts(1);
         member.tell();
     }
-    let later = member.history(member.told.behind[&1]).expect("not compacted");
+    let later = member.history(member.delivered.behind[&1]).expect("not compacted");
     let later = later.into_iter().map(|(revision, _)| revision);
-    let all: Vec<i64> = member.told.revisions[&1].iter().copied().chain(later).collect();
+    let all: Vec<i64> = member.delivered.revisions[&1].iter().copied().chain(later).collect();
     assert_eq!(all, (2..=11).collect::<Vec<i64>>());
 }
 
@@ -191,11 +192,11 @@ fn deletion_at_compacted_revision_is_delivered() {
     member.run(&delete("a"));
     member.puts(1);
     member.run(&Command::Compact { revision: 3 });
-    let told = Ok(vec![(3, true), (4, false)]);
-    assert_eq!(member.history(3), told);
+    let delivered = Ok(vec![(3, true), (4, false)]);
+    assert_eq!(member.history(3), delivered);
     while member.state.compact_step(1).expect("the store works") {}
     member.state.commit().expect("the store works");
-    assert_eq!(member.history(3), told, "with all removed that may go");
+    assert_eq!(member.history(3), delivered, "with all removed that may go");
     assert_eq!(member.history(2), Err(Error::Compacted));
 }
 
@@ -210,12 +211,12 @@ fn future_watch_receives_no_earlier_events() {
     assert_eq!(member.watches.progress(&[1]), None);
     other.puts(3);
     member.replace_by(&other);
-    assert_eq!(member.told.behind[&1], 6, "not from where the member was");
+    assert_eq!(member.delivered.behind[&1], 6, "not from where the member was");
     assert_eq!(member.history(6), Ok(Vec::new()));
     member.watch(1, 6);
     member.puts(3);
     member.tell();
-    assert_eq!(member.told.revisions[&1], [6, 7]);
+    assert_eq!(member.delivered.revisions[&1], [6, 7]);
 }
 
 /// etcd #12528, #15247: a deposed leader that has not yet noticed tries to expire a lease that the

@@ -23,7 +23,7 @@ const END: Ms = 20_000;
 
 /// The recipient of a shard's response.
 #[derive(Clone, Debug)]
-enum Asker {
+enum Proposer {
     /// The client, its coordinator's incarnation, and the response's position.
     Client(usize, u64, usize),
     /// The leader of a participant shard, waiting for the transaction's home shard.
@@ -33,8 +33,8 @@ enum Asker {
 
 enum Event {
     /// A command arrives at a shard. The response goes to the requester unless it timed out.
-    Apply(u32, Command, Asker),
-    Answer(Asker, ProposalResult),
+    Apply(u32, Command, Proposer),
+    Answer(Proposer, ProposalResult),
     /// The client takes its next step.
     Go(usize),
     /// The leaders scan for orphaned transactions and obsolete decisions.
@@ -48,7 +48,7 @@ struct Client {
     answers: Vec<Option<ProposalResult>>,
     /// The keys being written. Empty for a read-only sum.
     writes: Vec<&'static str>,
-    given_up: Ms,
+    give_up_at: Ms,
 }
 
 pub struct World {
@@ -206,14 +206,14 @@ impl World {
         match event {
             Event::Go(client) => self.go(client),
             Event::Look => self.look(),
-            Event::Apply(cell, command, asker) => {
+            Event::Apply(cell, command, proposer) => {
                 let answer = match self.apply(cell, command) {
                     Ok(outcome) => ProposalResult::Applied(outcome),
                     Err(why) => ProposalResult::Rejected(why),
                 };
-                self.after(0, 5, Event::Answer(asker, answer));
+                self.after(0, 5, Event::Answer(proposer, answer));
             }
-            Event::Answer(Asker::Client(client, life, place), answer) => {
+            Event::Answer(Proposer::Client(client, life, place), answer) => {
                 let c = &mut self.clients[client];
                 if c.life == life && c.answers.get(place).is_some_and(Option::is_none) {
                     c.answers[place] = Some(answer);
@@ -223,9 +223,9 @@ impl World {
                     }
                 }
             }
-            Event::Answer(Asker::Leader(cell, part), ProposalResult::Applied(outcome)) => {
+            Event::Answer(Proposer::Leader(cell, part), ProposalResult::Applied(outcome)) => {
                 if let Some(finish) = finish_command(&part, &outcome) {
-                    self.propose(cell, finish, Asker::Nobody);
+                    self.propose(cell, finish, Proposer::Nobody);
                 }
             }
             Event::Answer(..) => {}
@@ -234,15 +234,15 @@ impl World {
 
     /// Sends a command. Most arrive quickly, some late and some never. On a timeout, the requester
     /// gets an unknown outcome.
-    fn propose(&mut self, cell: u32, command: Command, asker: Asker) {
+    fn propose(&mut self, cell: u32, command: Command, proposer: Proposer) {
         match self.rng.below(40) {
-            0 => self.after(100, 100, Event::Answer(asker, ProposalResult::Unknown)),
+            0 => self.after(100, 100, Event::Answer(proposer, ProposalResult::Unknown)),
             1 => {
-                self.after(100, 100, Event::Answer(asker, ProposalResult::Unknown));
-                self.after(1, 2 * UNTIL, Event::Apply(cell, command, Asker::Nobody));
+                self.after(100, 100, Event::Answer(proposer, ProposalResult::Unknown));
+                self.after(1, 2 * UNTIL, Event::Apply(cell, command, Proposer::Nobody));
             }
-            2 => self.after(100, 2 * UNTIL, Event::Apply(cell, command, asker)),
-            _ => self.after(1, 10, Event::Apply(cell, command, asker)),
+            2 => self.after(100, 2 * UNTIL, Event::Apply(cell, command, proposer)),
+            _ => self.after(1, 10, Event::Apply(cell, command, proposer)),
         }
     }
 
@@ -253,7 +253,7 @@ impl World {
         if self.clients[client].driver.is_some() {
             return self.drive(client, Vec::new());
         }
-        let Some((txn, writes)) = self.wish() else {
+        let Some((txn, writes)) = self.random_txn() else {
             return self.after(1, 10, Event::Go(client));
         };
         let plan = split(&txn, &self.directory()).expect("it can be taken apart");
@@ -265,13 +265,13 @@ impl World {
         let c = &mut self.clients[client];
         c.life += 1;
         c.driver = Some(TwoPhaseDriver::new(id, until, plan));
-        c.given_up = self.now + UNTIL;
+        c.give_up_at = self.now + UNTIL;
         c.writes = writes;
         self.drive(client, Vec::new());
     }
 
     /// Generates a transfer that fails if either account changed, or a sum of all accounts.
-    fn wish(&mut self) -> Option<(TxnRequest, Vec<&'static str>)> {
+    fn random_txn(&mut self) -> Option<(TxnRequest, Vec<&'static str>)> {
         if self.rng.one_in(4) {
             let all = ACCOUNTS.map(|key| Op::Range(get(key)));
             return Some((TxnRequest { success: all.into(), ..Default::default() }, Vec::new()));
@@ -309,12 +309,12 @@ impl World {
         }
         let c = &mut self.clients[client];
         let Some(driver) = &mut c.driver else { return };
-        match driver.next(answers, self.now > c.given_up) {
+        match driver.next(answers, self.now > c.give_up_at) {
             DriverStep::Propose(commands) => {
                 c.answers = vec![None; commands.len()];
                 let life = c.life;
                 for (place, (cell, command)) in commands.into_iter().enumerate() {
-                    self.propose(cell, command, Asker::Client(client, life, place));
+                    self.propose(cell, command, Proposer::Client(client, life, place));
                 }
             }
             DriverStep::Wait => self.after(1, 20, Event::Go(client)),
@@ -387,7 +387,7 @@ impl World {
                 self.propose(
                     part.coordinator,
                     resolve_command(&part),
-                    Asker::Leader(cell, part.clone()),
+                    Proposer::Leader(cell, part.clone()),
                 );
             }
             if self.rng.one_in(40) {
@@ -413,7 +413,7 @@ impl World {
                 },
             );
             if let Some(forget) = forget {
-                self.propose(cell, forget, Asker::Nobody);
+                self.propose(cell, forget, Proposer::Nobody);
             }
         }
         self.after(50, 50, Event::Look);

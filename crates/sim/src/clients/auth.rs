@@ -39,9 +39,10 @@ impl World {
 
     /// Runs the next step of a writer or the administrator.
     pub fn step_writer(&mut self, number: usize) {
-        let think = match self.is_administrator(number) {
-            true => self.rng.between(50_000, 400_000),
-            false => self.rng.between(1_000, 15_000),
+        let think = if self.is_administrator(number) {
+            self.rng.between(50_000, 400_000)
+        } else {
+            self.rng.between(1_000, 15_000)
         };
         self.schedule_in(think, Event::Writer { writer: number });
         let now = self.now;
@@ -57,14 +58,13 @@ impl World {
         let Some(up) = &self.machines[node].up else { return };
         let users = up.cell.published().users().clone();
         self.tickets += 1;
-        let (command, may) = match self.is_administrator(number) {
-            true => (Command::Users(self.random_auth_change(&users)), users.is_root(ROOT)),
-            false => {
-                let name = name_of(number);
-                let own = own_key(&name);
-                let may = users.is_permitted(&name, &own, KeyPermission::Write);
-                (Command::Put(put(own.key, self.tickets, 0, 0)), may)
-            }
+        let (command, may) = if self.is_administrator(number) {
+            (Command::Users(self.random_auth_change(&users)), users.is_root(ROOT))
+        } else {
+            let name = name_of(number);
+            let own = own_key(&name);
+            let may = users.is_permitted(&name, &own, KeyPermission::Write);
+            (Command::Put(put(own.key, self.tickets, 0, 0)), may)
         };
         if !may {
             return;

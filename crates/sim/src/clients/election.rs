@@ -174,9 +174,9 @@ impl World {
         holder.lease.as_ref()?;
         if let Some(taken) = &holder.acquisition {
             // A leader that must not serve resigns.
-            let in_office = holder.is_leader(now) && taken.entry.name == ELECTION;
+            let is_leader = holder.is_leader(now) && taken.entry.name == ELECTION;
             let rests =
-                in_office && holder.election.role.action(now / 1_000) == InstanceAction::Idle;
+                is_leader && holder.election.role.action(now / 1_000) == InstanceAction::Idle;
             return rests.then_some(LockStep::Leave);
         }
         if let Some(chance) = holder.election.pending_acquisition.take() {
@@ -265,10 +265,10 @@ impl World {
     fn serve(&mut self, number: usize) -> Result<(), RuleViolation> {
         let (now, fails) = (self.now, self.rng.one_in(40));
         let holder = &mut self.clients[number].holder;
-        let in_office = holder.is_leader(now);
+        let is_leader = holder.is_leader(now);
         let official = &mut holder.election;
-        official.healthy &= !(in_office && fails);
-        official.role.set_holds_lock(in_office);
+        official.healthy &= !(is_leader && fails);
+        official.role.set_holds_lock(is_leader);
         official.role.set_healthy(official.healthy);
         let until = holder.lease.as_ref().map_or(0, |l| l.until);
         if holder.election.role.action(now / 1_000) != InstanceAction::Serve {

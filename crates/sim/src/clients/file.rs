@@ -110,10 +110,11 @@ impl FileClient {
 impl World {
     /// Runs a file client's next step.
     pub fn step_file_client(&mut self, number: usize) -> Result<(), RuleViolation> {
-        let stands_still = self.rng.one_in(100);
-        let think = match stands_still {
-            true => self.rng.between(400_000, 2_500_000),
-            false => self.rng.between(1_000, 20_000),
+        let stalls = self.rng.one_in(100);
+        let think = if stalls {
+            self.rng.between(400_000, 2_500_000)
+        } else {
+            self.rng.between(1_000, 20_000)
         };
         self.schedule_in(think, Event::FileClient { filer: number });
         let now = self.now;
@@ -271,9 +272,10 @@ impl World {
 
     fn begin_write(&mut self, number: usize) {
         let at = path(PATHS[self.rng.below(PATHS.len() as u64) as usize]);
-        let change = match self.rng.one_in(3) {
-            true => FileChange::Delete,
-            false => FileChange::Set(format!("{}", self.tickets).into()),
+        let change = if self.rng.one_in(3) {
+            FileChange::Delete
+        } else {
+            FileChange::Set(format!("{}", self.tickets).into())
         };
         let expect = if self.rng.one_in(6) { Expect::Absent } else { Expect::Anything };
         let lease = self.file_clients[number].lease().unwrap_or(0);
@@ -418,7 +420,7 @@ impl World {
                 self.oracle.promise(lease, session.clock.deadline_ms() * 1_000);
             }
             (FileOp::Fill { lease, fill, object }, Outcome::Txn(result)) => {
-                let detail = || ("files", "a registration was answered with something else".into());
+                let detail = || ("files", "unexpected response to a cache registration".into());
                 let (done, found) = parse_registration(result.clone()).ok_or_else(detail)?;
                 let seen = parse_read(&object, &found).map_err(|e| ("files", e.to_string()))?;
                 client.answered += 1;
@@ -437,7 +439,7 @@ impl World {
             }
             (FileOp::Write, Outcome::Txn(result)) => {
                 if let Some((writer, _)) = &mut client.writing {
-                    let detail = || ("files", "a write was answered with something else".into());
+                    let detail = || ("files", "unexpected response to a write".into());
                     writer.on_txn_result(result, revision).ok_or_else(detail)?;
                 }
             }

@@ -273,16 +273,12 @@ impl World {
         let now = self.now;
         let Some(held) = &self.clients[number].holder.lease else { return Ok(()) };
         let (own, ttl) = (held.id == lease, held.ttl);
-        let by_clock = match own {
-            true => self.on_grace_renewal(number, pending.start, pending.jumped),
-            false => None,
-        };
+        let by_clock =
+            if own { self.on_grace_renewal(number, pending.start, pending.jumped) } else { None };
         let until = by_clock.unwrap_or_else(|| self.lease_deadline(pending, ttl));
         let Some(held) = &self.clients[number].holder.lease else { return Ok(()) };
-        let guard_until = match lives(held.guard) {
-            true => self.lease_deadline(pending, held.guard_ttl),
-            false => 0,
-        };
+        let guard_until =
+            if lives(held.guard) { self.lease_deadline(pending, held.guard_ttl) } else { 0 };
         let guard = held.guard;
         let holder = &mut self.clients[number].holder;
         let Some(held) = holder.lease.as_mut().filter(|l| l.id == lease) else { return Ok(()) };
@@ -293,13 +289,13 @@ impl World {
         if guard != 0 {
             self.oracle.promise(guard, held.guard_until);
         }
-        let goes_on = relied <= now && by_clock.is_some();
-        if goes_on && held.until > now {
+        let continues = relied <= now && by_clock.is_some();
+        if continues && held.until > now {
             self.check_lock_survived(number)?;
         }
         let holder = &mut self.clients[number].holder;
         match holder.held().map(Acquisition::sequencer) {
-            Some(_) if goes_on => self.on_granted(number),
+            Some(_) if continues => self.on_granted(number),
             // The client had already considered the lock lost.
             Some(sequencer) if relied <= now => {
                 self.oracle.locks.on_release(&sequencer.name, number as u64, true);

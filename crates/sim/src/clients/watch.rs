@@ -150,7 +150,7 @@ impl Watcher {
     pub(crate) fn check_progress(&mut self, next: i64, model: &Model) -> Result<(), RuleViolation> {
         for number in self.next..next {
             if model.at(number).is_some_and(|r| r.events.iter().any(|e| self.wants(e))) {
-                return Err(("watch", format!("a watch was not told of revision {number}")));
+                return Err(("watch", format!("a watch missed revision {number}")));
             }
         }
         self.next = self.next.max(next);
@@ -301,18 +301,18 @@ impl World {
             self.watch_at(which, 0);
         }
         let mut end = self.now + STUCK_US;
-        let all_told = |world: &World| world.watchers.iter().map(|w| w.next).sum::<i64>();
+        let total_delivered = |world: &World| world.watchers.iter().map(|w| w.next).sum::<i64>();
         while self.now < end && self.watchers.iter().any(|w| w.next <= newest) {
-            let before = all_told(self);
+            let before = total_delivered(self);
             self.run_until(self.now + 10_000)?;
             // The slow client may have a long history to read.
-            if all_told(self) > before {
+            if total_delivered(self) > before {
                 end = self.now + STUCK_US;
             }
             (0..self.watchers.len()).for_each(|which| self.schedule_read(which));
         }
         match self.watchers.iter().find(|w| w.next <= newest) {
-            Some(w) => Err(("watch", format!("a watch was not told what came from {} on", w.next))),
+            Some(w) => Err(("watch", format!("a watch missed the revisions from {} on", w.next))),
             None => Ok(()),
         }
     }

@@ -19,7 +19,7 @@ impl World {
         }
         self.faults_injected += 1;
         let act = self.schedule[number].1.clone();
-        let relent = |lasts: u64| (lasts, Event::EndFault { act: number });
+        let end_after = |lasts: u64| (lasts, Event::EndFault { act: number });
         self.trace_fault(number, &act);
         let (wait, then) = match act {
             FaultAction::Storm { .. }
@@ -29,7 +29,7 @@ impl World {
             | FaultAction::Close { .. }
             | FaultAction::Star { .. }
             | FaultAction::Chain { .. } => match self.inject_network_fault(&act) {
-                Some(lasts) => relent(lasts),
+                Some(lasts) => end_after(lasts),
                 None => return,
             },
             FaultAction::Crash { node, down } => {
@@ -39,7 +39,7 @@ impl World {
             }
             FaultAction::CrashOnDecision { odds, lasts } => {
                 self.crash_odds = odds;
-                relent(lasts)
+                end_after(lasts)
             }
             FaultAction::Blackout { down } => {
                 for node in 0..self.machines.len() {
@@ -53,7 +53,7 @@ impl World {
                 if let Some(up) = &mut self.machines[node].up {
                     up.paused = true;
                 }
-                relent(lasts)
+                end_after(lasts)
             }
             FaultAction::Jump { node, by } => {
                 self.machines[node].clock.jump(by);
@@ -64,7 +64,7 @@ impl World {
             }
             FaultAction::SlowDisk { node, each, lasts } => {
                 self.machines[node].sync_us = each;
-                relent(lasts)
+                end_after(lasts)
             }
             FaultAction::BadDisk { node } => {
                 // Choose by fault number instead of drawing, to keep existing seeds reproducible.
@@ -73,7 +73,7 @@ impl World {
             }
             FaultAction::FullDisk { node, lasts } => {
                 self.machines[node].disk.set_full(true);
-                relent(lasts)
+                end_after(lasts)
             }
             FaultAction::Rot { .. }
             | FaultAction::StateRot { .. }
@@ -268,11 +268,11 @@ impl World {
     /// Returns false during a membership change, which also needs a majority of the old voters, one
     /// of which may already be lost.
     fn is_settled_voter(&self, machine: &Machine) -> bool {
-        let ups: Vec<_> = self.machines.iter().filter_map(|m| m.up.as_ref()).collect();
+        let running: Vec<_> = self.machines.iter().filter_map(|m| m.up.as_ref()).collect();
         let settled = |m: &Membership| !m.is_joint() && m.voters.contains(&machine.id);
         !machine.wiped
-            && ups.len() > self.expected_members().count() / 2
-            && ups.iter().all(|up| settled(up.cell.membership()))
+            && running.len() > self.expected_members().count() / 2
+            && running.iter().all(|up| settled(up.cell.membership()))
     }
 
     /// Heals all faults.
@@ -381,12 +381,12 @@ impl World {
             return Ok(());
         }
         self.schedule_in(700_000, Event::Rejoin { node });
-        let ups = self.machines.iter().filter(|m| m.up.is_some());
-        let ups: Vec<usize> = ups.map(|m| m.number).collect();
-        if ups.is_empty() {
+        let running = self.machines.iter().filter(|m| m.up.is_some());
+        let running: Vec<usize> = running.map(|m| m.number).collect();
+        if running.is_empty() {
             return Ok(());
         }
-        let via = ups[self.rng.below(ups.len() as u64) as usize];
+        let via = running[self.rng.below(running.len() as u64) as usize];
         let id = self.machines[node].id;
         let Some(up) = &self.machines[via].up else { return Ok(()) };
         let membership = up.cell.membership();

@@ -26,10 +26,10 @@ impl World {
             self.machines[node].wipe(NodeId(self.ids));
             (self.machines[node].temporary, self.machines[node].joining) = (true, true);
             let wait = self.rng.between(600_000, 1_000_000);
-            let stay_us = self.rng.below(self.scenario.ms * 1_000 / 3);
+            let lifetime_us = self.rng.below(self.scenario.ms * 1_000 / 3);
             self.schedule_at(wait, Event::Rejoin { node });
             self.schedule_at(wait + RETRY_US, Event::Promote { node, id: NodeId(self.ids) });
-            self.schedule_at(wait + RETRY_US + stay_us, Event::Leave { node });
+            self.schedule_at(wait + RETRY_US + lifetime_us, Event::Leave { node });
         }
     }
 
@@ -110,12 +110,12 @@ impl World {
 
     /// Proposes a change at any running member without waiting for the response.
     fn propose_change(&mut self, change: Change, commands: Vec<bytes::Bytes>) {
-        let ups = self.machines.iter().filter(|m| m.up.is_some() && !m.wiped);
-        let ups: Vec<(usize, NodeId)> = ups.map(|m| (m.number, m.id)).collect();
-        if ups.is_empty() {
+        let running = self.machines.iter().filter(|m| m.up.is_some() && !m.wiped);
+        let running: Vec<(usize, NodeId)> = running.map(|m| (m.number, m.id)).collect();
+        if running.is_empty() {
             return;
         }
-        let (via, _) = ups[self.rng.below(ups.len() as u64) as usize];
+        let (via, _) = running[self.rng.below(running.len() as u64) as usize];
         self.tickets += 1;
         let ticket = self.tickets;
         self.waiting.insert(ticket, Waiter::Nobody);

@@ -268,6 +268,8 @@ fn draw_fault(kind: Fault, nodes: u64, rng: &mut Rng) -> FaultAction {
             lives: rng.between(5_000, 600_000),
             down: rng.between(1_000, 200_000),
         },
-        Fault::Minority | Fault::Drift => unreachable!("they strike nobody at a time"),
+        Fault::Minority | Fault::Drift => {
+            unreachable!("these faults are not scheduled at a fixed time")
+        }
     }
 }

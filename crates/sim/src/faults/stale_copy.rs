@@ -85,7 +85,7 @@ impl World {
         };
         if !machine.is_copy {
             let detail = format!("{} holds {own:?}, and others know of {more:?}", machine.id);
-            return Err(("who forgot nothing is not taken for one who did", detail));
+            return Err(("an intact member is never suspected of data loss", detail));
         }
         Ok(true)
     }

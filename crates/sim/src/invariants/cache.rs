@@ -22,6 +22,7 @@ pub fn check_cached(
         return Ok(());
     }
     let at = model.revision();
-    let detail = format!("a cache tells {cached:?} of {object:?}, at revision {at} it is {now:?}");
+    let detail =
+        format!("a cache returns {cached:?} of {object:?}, at revision {at} it is {now:?}");
     Err(("cache coherence", detail))
 }

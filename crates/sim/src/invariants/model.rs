@@ -266,8 +266,8 @@ impl Model {
             |(key, versions): (&Bytes, &Versions)| as_of(versions, i64::MAX).map(|_| key.clone());
         let keys: Vec<Bytes> =
             self.keys.range::<[u8], _>(bounds(&req.range)).filter_map(there).collect();
-        let olds: Vec<_> = keys.iter().filter_map(|k| self.remove(k, events)).collect();
-        (olds.len() as i64, if req.prev_kv { olds } else { Vec::new() })
+        let removed: Vec<_> = keys.iter().filter_map(|k| self.remove(k, events)).collect();
+        (removed.len() as i64, if req.prev_kv { removed } else { Vec::new() })
     }
 
     fn holds(&self, c: &Compare) -> bool {

@@ -166,10 +166,11 @@ impl Oracle {
                 format!("request {ticket:?} was refused and took effect at {}", entry.index);
             return Err(("refused means nothing changed", detail));
         }
-        if let Some(told) = self.renewed_early.remove(&ticket)
-            && result.as_ref() != Ok(&told)
+        if let Some(reported) = self.renewed_early.remove(&ticket)
+            && result.as_ref() != Ok(&reported)
         {
-            let detail = format!("{ticket:?} was answered {told:?} early, and came to {result:?}");
+            let detail =
+                format!("{ticket:?} was answered {reported:?} early, and came to {result:?}");
             return Err(("answers", detail));
         }
         let effect = Effect { index: entry.index, result, revision: self.model.revision() };
@@ -263,8 +264,8 @@ impl Oracle {
             return Ok(());
         }
         for revision in revisions {
-            let unlawful = |event: &&Event| self.unauthorized.contains(&event.kv.value);
-            if let Some(event) = revision.events.iter().find(unlawful) {
+            let is_unauthorized = |event: &&Event| self.unauthorized.contains(&event.kv.value);
+            if let Some(event) = revision.events.iter().find(is_unauthorized) {
                 let detail =
                     format!("{at} wrote {:?}, and the right to it was withdrawn", event.kv);
                 return Err(("rights", detail));

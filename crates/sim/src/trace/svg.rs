@@ -25,9 +25,10 @@ fn escape(text: &str) -> String {
 }
 
 fn truncate(text: &str, chars: usize) -> String {
-    match text.chars().count() > chars {
-        true => text.chars().take(chars - 1).chain(['…']).collect(),
-        false => text.to_owned(),
+    if text.chars().count() > chars {
+        text.chars().take(chars - 1).chain(['…']).collect()
+    } else {
+        text.to_owned()
     }
 }
 
@@ -138,8 +139,11 @@ impl Tracer {
         let signs = [
             ("stroke=\"#2563a8\" stroke-width=\"3\"", "the node runs"),
             ("stroke=\"#1e8449\" stroke-width=\"7\"", "it leads"),
-            ("stroke=\"#2563a8\" stroke-width=\"3\" stroke-dasharray=\"4 4\"", "it stands still"),
-            ("stroke=\"#ddd\" stroke-dasharray=\"3 5\"", "it is down"),
+            (
+                "stroke=\"#2563a8\" stroke-width=\"3\" stroke-dasharray=\"4 4\"",
+                "the node is paused",
+            ),
+            ("stroke=\"#ddd\" stroke-dasharray=\"3 5\"", "the node is down"),
             ("stroke=\"#e67e22\" stroke-opacity=\"0.45\" stroke-width=\"8\"", "a fault lasts"),
             ("stroke=\"#c0392b\" stroke-dasharray=\"2 3\"", "a message is lost"),
             ("stroke=\"#1e8449\" stroke-width=\"2\"", "committed and applied, up to this index"),
@@ -222,8 +226,8 @@ impl Tracer {
 
     fn messages(&self, s: &mut String, height: f64) {
         // Draw heartbeats beneath the other messages.
-        let faint = |a: &&super::Arrow| a.kind == MessageKind::Heartbeat;
-        let (below, above): (Vec<_>, Vec<_>) = self.arrows.iter().partition(faint);
+        let is_heartbeat = |a: &&super::Arrow| a.kind == MessageKind::Heartbeat;
+        let (below, above): (Vec<_>, Vec<_>) = self.arrows.iter().partition(is_heartbeat);
         for a in below.into_iter().chain(above) {
             let (x1, y1, x2) = (lane(a.from), self.y(a.sent, height), lane(a.to));
             let (colour, dash) = a.kind.style();

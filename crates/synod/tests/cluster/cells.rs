@@ -110,7 +110,7 @@ fn cell_serves_full_etcd_api_on_its_own_ports() {
     let members = call(&["member", "list"]).1;
     assert!(members.contains(&format!("http://{own}")), "{members}");
     let lock = run(&cluster.endpoints(), &["lock", "/orders/x", "--", "true"]);
-    assert!(text(&lock.stderr).contains("locks and elections are of cell main"), "{lock:?}");
+    assert!(text(&lock.stderr).contains("locks and elections belong to cell main"), "{lock:?}");
     let (ok, out, err) = call(&["lease", "grant", "600"]);
     assert!(ok, "{err}");
     let lease = out.split_whitespace().nth(1).expect("an id").to_owned();

@@ -215,7 +215,7 @@ fn rebuild_keeps_intact_data_and_never_bootstraps_new_cluster() {
     assert!(cluster.status(0).is_none() && cluster.status(1).is_none());
     // The third node has the data but no quorum. It keeps intact data despite `--rebuild`.
     cluster.spawn_with(2, &["--rebuild"]);
-    wait_until("the check of its data", || cluster.log(2).contains("the data are whole"));
+    wait_until("the check of its data", || cluster.log(2).contains("the data is intact"));
     assert!(!aside(&cluster, 2));
     assert_eq!(cluster.status(2).map_or(0, |s| s.leader), 0);
 }

@@ -378,7 +378,7 @@ fn cancelled_lock_request_does_not_affect_retry() {
             tokio::time::sleep(Duration::from_millis(100)).await;
             assert!(client.is_good(second.sequencer()).await.expect("an answer"), "{round}");
             let twice = two.lock("x").await;
-            assert!(twice.is_err_and(|e| e.to_string().contains("has a place")));
+            assert!(twice.is_err_and(|e| e.to_string().contains("is already queued")));
             let dropped = tokio::time::timeout(Duration::from_micros(500), two.lock("x")).await;
             assert!(!matches!(dropped, Ok(Ok(_))));
             tokio::time::sleep(Duration::from_millis(50)).await;

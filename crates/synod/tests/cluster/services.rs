@@ -321,7 +321,7 @@ fn duplicate_instance_and_conflicting_mode_are_rejected() {
         assert!(text(&done.stderr).contains(why), "{done:?}");
         assert!(begun.elapsed() < scaled(Duration::from_secs(5)), "{:?}", begun.elapsed());
     };
-    refused(&["a", "--", "sleep", "60"], "is this instance");
+    refused(&["a", "--", "sleep", "60"], "already registered this instance");
     refused(
         &["b", "--mode", "active/active", "--", "sleep", "60"],
         "the service is active/passive",
@@ -667,13 +667,13 @@ fn failover_reports_failed_promotion() {
     let moved = run(&at, &["service", "failover", "web", "--to", "b", "--within", &most]);
     assert_eq!(moved.status.code(), Some(1));
     let words = text(&moved.stderr);
-    assert!(words.contains("b has not followed: failing: could not be promoted"), "{words}");
+    assert!(words.contains("b did not take over: failing: could not be promoted"), "{words}");
     until("a again", || active(&at).as_deref() == Some("a"));
     // The same holds without a target, when no instance can be promoted.
     until("b", || with(&at, " healthy").len() == 2);
     let moved = run(&at, &["service", "failover", "web", "--within", &most]);
     let words = text(&moved.stderr);
-    assert!(words.contains("nobody has followed: b: failing: could not be"), "{words}");
+    assert!(words.contains("no instance took over: b: failing: could not be"), "{words}");
 }
 
 /// Returns the first line of an agent's stderr.

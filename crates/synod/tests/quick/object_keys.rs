@@ -121,7 +121,7 @@ fn no_read_path_discloses_the_secrets() {
         assert!(answer.contains("permission denied"), "{request}: {answer}");
     }
     let leader = node.json("ann", "election/leader", &json!({"name": base64("synod/s3")}), "60");
-    assert!(leader.contains("Synod's own"), "{leader}");
+    assert!(leader.contains("reserved"), "{leader}");
     for user in ["ann", "root"] {
         let listed = node.synod(user, "get synod/ --prefix").expect("a listing");
         assert!(listed.contains(SECRET) && !listed.contains("secret\""), "{listed}");

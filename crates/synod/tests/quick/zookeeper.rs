@@ -144,7 +144,10 @@ fn tree_needs_all_members_but_containers_do_not() {
     early.write_all(&hello.bytes(&[0; 17]).0).expect("sent");
     assert_eq!(early.read(&mut [0]).ok(), Some(0), "the tree waits for all members");
     let (_, found) = http(&cluster.endpoint(first), "GET", "/synod/diagnosis", "");
-    assert!(found.contains("zookeeper refuses") && found.contains("tree has to wait"), "{found}");
+    assert!(
+        found.contains("zookeeper refuses") && found.contains("tree is not available yet"),
+        "{found}"
+    );
 
     cluster.spawn(away);
     cluster.wait_node(away);
@@ -359,7 +362,7 @@ fn role_and_acl_denials_are_audited() {
     let [mut root, mut ann] = ["root", "ann"].map(|user| node.connect(user));
     assert_eq!(root.call(add_auth("owner:secret")).0, 0);
     assert_eq!(root.call(create_private("/app")).0, 0);
-    let (role, acl) = ("no role of the user has the right", "an ACL forbids it");
+    let (role, acl) = ("none of the user's roles has the permission", "an ACL forbids it");
     for (request, operation, path, reason) in [
         (get_data("/other"), "getData", "/other", role),
         (get_data("/app"), "getData", "/app", acl),

@@ -87,21 +87,21 @@ impl Plan {
             login: LoginConfig { bcrypt_cost: 4, ..LoginConfig::default() },
             ..EtcdConfig::default()
         };
-        let door = EtcdApi::new(handle.clone(), config);
+        let api = EtcdApi::new(handle.clone(), config);
         let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
-        let guard = synod_server::guard(door.keyspace(), door.login(), false);
-        let mut front = Router::new(guard, vec!["*".into()], door.connections().clone());
-        front.route(
+        let guard = synod_server::guard(api.keyspace(), api.login(), false);
+        let mut router = Router::new(guard, vec!["*".into()], api.connections().clone());
+        router.route(
             "/",
             synod_api_etcd::required_permission,
-            synod_api_etcd::service(door, front.sources()),
+            synod_api_etcd::service(api, router.sources()),
         );
         let limits = ConnectionLimits {
             connections: 2_000,
             connections_per_address: 2_000,
             streams: u32::MAX,
         };
-        let serving = front.serve(&[any.into()], limits).await.expect("the front opens");
+        let serving = router.serve(&[any.into()], limits).await.expect("the API server starts");
         Node { handle, serving }
     }
 }
@@ -126,7 +126,7 @@ impl Node {
 
     pub async fn channel(&self) -> Channel {
         let endpoint = Channel::from_shared(format!("http://{}", self.address()));
-        endpoint.expect("an endpoint").connect().await.expect("the door answers")
+        endpoint.expect("an endpoint").connect().await.expect("the server responds")
     }
 
     /// Waits until the member knows a leader and has published its client URLs.
@@ -155,7 +155,7 @@ impl Node {
     }
 
     async fn send(&self, method: &str, path: &str, headers: &str, body: &str) -> (u16, String) {
-        let mut stream = TcpStream::connect(self.address()).await.expect("the door answers");
+        let mut stream = TcpStream::connect(self.address()).await.expect("the server responds");
         let length = body.len();
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\
@@ -173,7 +173,7 @@ impl Node {
 pub async fn until<F: Future<Output = bool>>(what: &str, mut is: impl FnMut() -> F) {
     let begun = Instant::now();
     while !is().await {
-        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "waited in vain for {what}");
+        assert!(begun.elapsed() < scaled(Duration::from_secs(30)), "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

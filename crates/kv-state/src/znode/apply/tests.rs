@@ -262,7 +262,7 @@ fn child_keys_form_one_range() {
 
 /// An action on the tree: a session's write, or the end of a session.
 #[derive(Clone, Debug)]
-enum Deed {
+enum Action {
     Write(Vec<(u8, usize)>, i64),
     /// The session ends, and a new one starts with the same ID.
     End(i64),
@@ -270,10 +270,10 @@ enum Deed {
 
 const PATHS: [&str; 7] = ["/a", "/b", "/a/c", "/a/d", "/a/c/e", "/b/f", "/b/f/g"];
 
-fn deeds() -> impl Strategy<Value = Vec<Deed>> {
+fn actions() -> impl Strategy<Value = Vec<Action>> {
     let ops = prop::collection::vec((0..6u8, 0..PATHS.len()), 1..4);
-    let write = (ops, 1..4i64).prop_map(|(ops, session)| Deed::Write(ops, session));
-    prop::collection::vec(prop_oneof![9 => write, 1 => (1..4i64).prop_map(Deed::End)], 1..80)
+    let write = (ops, 1..4i64).prop_map(|(ops, session)| Action::Write(ops, session));
+    prop::collection::vec(prop_oneof![9 => write, 1 => (1..4i64).prop_map(Action::End)], 1..80)
 }
 
 fn op_of((kind, at): (u8, usize)) -> ZnodeOp {
@@ -305,12 +305,12 @@ proptest! {
 
     /// Holds for any sequence of writes and session ends.
     #[test]
-    fn each_node_has_a_parent_and_each_parent_knows_its_children(deeds in deeds()) {
+    fn each_node_has_a_parent_and_each_parent_knows_its_children(actions in actions()) {
         let mut tree = Tree::new();
         let mut sessions: BTreeMap<i64, i64> = (1..4).map(|id| (id, tree.session(id))).collect();
-        for deed in deeds {
-            match deed {
-                Deed::Write(ops, session) => {
+        for action in actions {
+            match action {
+                Action::Write(ops, session) => {
                     let request = ops.into_iter().map(op_of).collect();
                     let (before, revision) = (all_nodes(&tree), tree.state.revision());
                     let answers = tree.write((session, sessions[&session]), vec![request]);
@@ -321,7 +321,7 @@ proptest! {
                         prop_assert_eq!(tree.state.revision(), revision);
                     }
                 }
-                Deed::End(id) => {
+                Action::End(id) => {
                     tree.apply(&Command::LeaseRevoke { id }).expect("it was there");
                     prop_assert!(all_nodes(&tree).values().all(|stat| stat.owner != id));
                     sessions.insert(id, tree.session(id));
