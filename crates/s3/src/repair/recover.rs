@@ -66,9 +66,10 @@ async fn locate(
     let (mut files, mut silent) = (Vec::new(), String::new());
     for node in nodes {
         // Unlike background work, an operator's request also tries nodes that failed recently.
-        let report = match *node == ctx.name {
-            true => ctx.probe(node, blob, ProbeDepth::Header).await,
-            false => ctx.peers.report(node, blob, ProbeDepth::Header).await,
+        let report = if *node == ctx.name {
+            ctx.probe(node, blob, ProbeDepth::Header).await
+        } else {
+            ctx.peers.report(node, blob, ProbeDepth::Header).await
         };
         match report {
             Ok(report) => files.extend(Some(report).filter(|report| report.node == *node)),
@@ -105,7 +106,7 @@ pub async fn recover(
         head.pieces.push((blob, record.size));
         if *name.get_or_insert_with(|| own.clone()) != own || records.insert(blob, record).is_some()
         {
-            return Err(invalid("Name blobs of one key, and each of them once.".into()));
+            return Err(invalid("The blobs must be distinct and belong to one key.".into()));
         }
     }
     let (origin, key) = name.ok_or_else(|| invalid("Name at least one blob.".into()))?;
