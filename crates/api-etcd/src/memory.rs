@@ -4,7 +4,7 @@ use crate::access::permit_txn;
 use crate::error;
 use crate::handler::EtcdApi;
 use std::sync::Arc;
-use synod_kv_runtime::HostView;
+use synod_kv_runtime::{HostView, MemberHandle};
 use synod_kv_runtime::memory::{Exhausted, Reservation};
 use synod_kv_services::ResponseMeta;
 use synod_kv_services::access::permit_range;
@@ -50,26 +50,37 @@ impl EtcdApi {
     /// Reserves memory for the spans of keys that a transaction returns. A logged transaction
     /// cannot be stopped, so their size is estimated from the present keys.
     pub(crate) async fn reserve_for(&self, txn: &TxnRequest) -> Result<Reservation, Status> {
-        let (spans, mut memory) = (txn.returned_spans(), Reservation::default());
+        let mut memory = Reservation::default();
+        self.reserve_in(self.handle(), txn, &mut memory).await?;
+        Ok(memory)
+    }
+
+    /// Adds the part of a transaction that one cell runs to `memory`.
+    pub(crate) async fn reserve_in(
+        &self,
+        cell: &MemberHandle,
+        txn: &TxnRequest,
+        memory: &mut Reservation,
+    ) -> Result<(), Status> {
+        let spans = txn.returned_spans();
         if spans.is_empty() {
-            return Ok(memory);
+            return Ok(());
         }
         // Authorize first, because a rejection leaks information about the data's size.
         let users = self.users();
         if users.enabled {
             permit_txn(&users, txn).map_err(error::to_status)?;
         }
-        let (published, max) = (self.handle().published(), memory.available() / COPIES);
+        let (published, max) = (cell.published(), memory.available() / COPIES);
         let estimate = move || published.bytes_of(&spans, max);
         // Boxed to keep the futures of other transactions small.
         let bytes =
             Box::pin(self.keyspace().run_blocking(estimate)).await.map_err(error::to_status)?;
         let bytes = bytes.map_err(error::to_status)?;
-        let total = bytes.saturating_mul(COPIES);
+        let total = memory.bytes().saturating_add(bytes.saturating_mul(COPIES));
         if bytes > max {
             return Err(refused(memory.refuse(total)));
         }
-        memory.grow(total).map_err(refused)?;
-        Ok(memory)
+        memory.grow_to(total).map_err(refused)
     }
 }

@@ -5,6 +5,7 @@ use crate::synod_v1::credentials_from;
 use crate::{convert, error};
 use synod_api_proto::synod::v1;
 use synod_api_proto::synod::v1::transaction_server::Transaction;
+use synod_kv_runtime::memory::Reservation;
 use synod_kv_services::transactions;
 use synod_kv_state::Op;
 use synod_kv_twophase::split;
@@ -37,9 +38,11 @@ impl Transaction for EtcdApi {
                 "synod: a transaction that spans cells cannot check a sequencer; nothing was done",
             ));
         }
+        let mut memory = Reservation::default();
         for cell in self.handle().all_cells() {
             if let Some(part) = plan.parts.get(&cell.cell()) {
                 self.check_read_budget(&cell, part).await?;
+                self.reserve_in(&cell, part, &mut memory).await?;
             }
         }
         let done =

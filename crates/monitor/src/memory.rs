@@ -1,6 +1,7 @@
 //! Estimates of the memory that reads and pushes need, for the node's memory budget.
 
 use http::StatusCode;
+use std::collections::BTreeSet;
 use synod_kv_runtime::memory::{Exhausted, Reservation};
 use synod_promql::{Labels, QueryValue, Series};
 use synod_tsdb::BlockError;
@@ -11,6 +12,8 @@ pub(crate) const SAMPLE_BYTES: usize = 32;
 const ENCODED_SAMPLE_BYTES: usize = 48;
 /// A histogram's buckets are encoded with both of their bounds.
 const ENCODED_HISTOGRAM_FACTOR: usize = 4;
+/// A text in a JSON response, whose buffer is copied once.
+const ENCODED_TEXT_FACTOR: usize = 2;
 /// A series besides its labels and samples.
 pub(crate) const SERIES_BYTES: usize = 160;
 /// A label whose name and value are shared with another label set.
@@ -80,10 +83,88 @@ pub(crate) fn select_in_budget(
     }
 }
 
+/// The sorted items of a list of series or labels, within the memory budget.
+pub(crate) struct Listing<T> {
+    items: BTreeSet<T>,
+    /// One item more is kept, to detect truncation.
+    limit: usize,
+    /// Returns an item's memory, including its place in the response.
+    weigh: fn(&T) -> usize,
+    bytes: usize,
+    memory: Reservation,
+}
+
+impl Listing<Labels> {
+    pub fn of_series(limit: usize) -> Listing<Labels> {
+        Listing::new(limit, |labels| {
+            let text: usize = labels.iter().map(|(name, value)| name.len() + value.len()).sum();
+            label_bytes(labels) + ENCODED_TEXT_FACTOR * text
+        })
+    }
+}
+
+impl Listing<String> {
+    pub fn of_strings(limit: usize) -> Listing<String> {
+        Listing::new(limit, |text| LABEL_BYTES + (1 + ENCODED_TEXT_FACTOR) * text.len())
+    }
+}
+
+impl<T: Ord> Listing<T> {
+    fn new(limit: usize, weigh: fn(&T) -> usize) -> Listing<T> {
+        Listing { items: BTreeSet::new(), limit, weigh, bytes: 0, memory: Reservation::default() }
+    }
+
+    /// Returns the items up to the limit, unless they have exceeded the budget.
+    pub fn items(&self) -> Result<impl Iterator<Item = &T>, Exhausted> {
+        self.memory.refusal().map_or(Ok(self.items.iter().take(self.limit)), Err)
+    }
+
+    pub fn is_truncated(&self) -> bool {
+        self.items.len() > self.limit
+    }
+}
+
+impl<T: Ord> Extend<T> for Listing<T> {
+    fn extend<I: IntoIterator<Item = T>>(&mut self, items: I) {
+        for item in items {
+            if self.items.contains(&item) {
+                continue;
+            }
+            self.bytes += (self.weigh)(&item);
+            if self.memory.grow_to(self.bytes).is_err() {
+                return;
+            }
+            self.items.insert(item);
+            if self.items.len() - 1 > self.limit {
+                self.bytes -= self.items.pop_last().as_ref().map_or(0, self.weigh);
+            }
+        }
+    }
+}
+
+/// Passes each item to a function, instead of collecting it.
+pub(crate) struct ForEach<F>(pub F);
+
+impl<T, F: FnMut(T)> Extend<T> for ForEach<F> {
+    fn extend<I: IntoIterator<Item = T>>(&mut self, items: I) {
+        items.into_iter().for_each(&mut self.0);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::cell::RefCell;
+
+    #[test]
+    fn a_listing_keeps_only_the_first_items() {
+        let mut listing = Listing::of_strings(2);
+        listing.extend(["d", "b", "b", "e", "a", "c"].map(String::from));
+        let items: Vec<&String> = listing.items().expect("it fits").collect();
+        assert_eq!(items, ["a", "b"]);
+        assert!(listing.is_truncated());
+        assert_eq!(listing.bytes, 3 * (LABEL_BYTES + 3));
+    }
 
     #[test]
     fn a_selection_is_retried_up_to_the_limit_on_samples() {

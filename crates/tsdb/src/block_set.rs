@@ -350,7 +350,7 @@ impl BlockSet {
         sets: &[Vec<Matcher>],
         from: i64,
         to: i64,
-        found: &mut BTreeSet<Labels>,
+        found: &mut impl Extend<Labels>,
     ) -> Result<(), String> {
         for block in self.all().iter().filter(|b| b.overlaps(from, to)) {
             let read = block.labels_of(sets, from, to, found);
@@ -368,7 +368,7 @@ impl BlockSet {
         name: Option<&str>,
         from: i64,
         to: i64,
-        all: &mut BTreeSet<String>,
+        all: &mut impl Extend<String>,
     ) -> Result<(), String> {
         for block in self.all().iter().filter(|b| b.overlaps(from, to)) {
             match name {

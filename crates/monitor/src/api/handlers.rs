@@ -12,15 +12,14 @@ use crate::api::request_limits::check_parameters;
 use crate::api::routes;
 use crate::api::status::build_info;
 use crate::ingest;
-use crate::memory::{self, answer_bytes};
+use crate::memory::{self, ForEach, Listing, answer_bytes};
 use crate::monitor::{Monitor, now_ms};
 use crate::scrape::exposition::MetricMetadata;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
-use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::time::{Duration, Instant};
-use synod_kv_runtime::memory::count_until_sent;
+use synod_kv_runtime::memory::{Exhausted, count_until_sent};
 use synod_promql::{
     Annotation, Labels, Limits, QueryRange, QueryValue, ValueType, evaluate_with_stats, parse,
     parse_selector,
@@ -288,8 +287,8 @@ impl Monitor {
         Ok(success)
     }
 
-    /// Returns the label sets of the series that match `match[]` in the requested time range.
-    fn matching_series(&self, form: &Params) -> Result<BTreeSet<Labels>, ApiError> {
+    /// Finds the label sets of the series that match `match[]` in the requested time range.
+    fn matching_series(&self, form: &Params, found: &mut impl Extend<Labels>) -> Result<(), ApiError> {
         let mut sets = Vec::new();
         for selector in form.all("match[]") {
             let matchers = parse_selector(selector)
@@ -297,23 +296,24 @@ impl Monitor {
             sets.push(matchers);
         }
         let (from, to) = form.time_range().map_err(ApiError::bad_data)?;
-        self.labels_of(&sets, from, to).map_err(ApiError::internal)
+        self.labels_of(&sets, from, to, found).map_err(ApiError::internal)
     }
 
     fn series_api(&self, form: &Params) -> Result<ApiResponse, ApiError> {
         if form.get("match[]").is_none() {
             return Err(ApiError::bad_data("no match[] parameter provided"));
         }
-        let (mut found, limit) =
-            (self.matching_series(form)?, form.limit().map_err(ApiError::bad_data)?);
+        let limit = form.limit().map_err(ApiError::bad_data)?;
+        let mut found = Listing::of_series(limit);
+        self.matching_series(form, &mut found)?;
         let (others, mut warnings) = self.query_peers("/api/v1/series", form, limit)?;
         for series in others.iter().filter_map(|s| s.as_object()) {
             let pairs = series.iter().filter_map(|(n, v)| Some((&**n, v.as_str()?)));
-            found.insert(Labels::new(pairs));
+            found.extend([Labels::new(pairs)]);
         }
         let mut data = String::new();
-        write_list(&mut data, found.iter().take(limit), write_labels);
-        warnings.extend((found.len() > limit).then(|| TRUNCATED.to_owned()));
+        write_list(&mut data, found.items().map_err(over_budget)?, write_labels);
+        warnings.extend(found.is_truncated().then(|| TRUNCATED.to_owned()));
         Ok(ApiResponse { data, warnings, infos: Vec::new() })
     }
 
@@ -327,15 +327,16 @@ impl Monitor {
     ) -> Result<ApiResponse, ApiError> {
         let limit = form.limit().map_err(ApiError::bad_data)?;
         let (from, to) = form.time_range().map_err(ApiError::bad_data)?;
-        let mut all: BTreeSet<String> = match form.get("match[]") {
-            None => self.label_strings(name, from, to).map_err(ApiError::internal)?,
-            Some(_) => self.matching_series(form)?.iter().flat_map(of).collect(),
-        };
+        let mut all = Listing::of_strings(limit);
+        match form.get("match[]") {
+            None => self.label_strings(name, from, to, &mut all).map_err(ApiError::internal)?,
+            Some(_) => self.matching_series(form, &mut ForEach(|l: Labels| all.extend(of(&l))))?,
+        }
         let (others, mut warnings) = self.query_peers(path, form, limit)?;
         all.extend(others.iter().filter_map(|name| Some(name.as_str()?.to_owned())));
         let mut data = String::new();
-        write_list(&mut data, all.iter().take(limit), |out, n| out.push_str(&text(n)));
-        warnings.extend((all.len() > limit).then(|| TRUNCATED.to_owned()));
+        write_list(&mut data, all.items().map_err(over_budget)?, |out, n| out.push_str(&text(n)));
+        warnings.extend(all.is_truncated().then(|| TRUNCATED.to_owned()));
         Ok(ApiResponse { data, warnings, infos: Vec::new() })
     }
 
@@ -400,11 +401,15 @@ impl Monitor {
 
 /// Returns the failure for an exhausted memory budget if that ended the query, or else `other`.
 fn of_memory(source: &Fanout<'_>, other: ApiError) -> ApiError {
-    source.exhausted().map_or(other, |reason| ApiError {
+    source.exhausted().map_or(other, over_budget)
+}
+
+fn over_budget(reason: Exhausted) -> ApiError {
+    ApiError {
         status: memory::status(reason, StatusCode::UNPROCESSABLE_ENTITY),
         kind: if reason.retryable { "unavailable" } else { "execution" },
         reason: reason.to_string(),
-    })
+    }
 }
 
 /// Truncates the result to `max` series. Returns whether any were removed.

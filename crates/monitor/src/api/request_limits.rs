@@ -23,9 +23,14 @@ fn check_items(count: usize) -> Result<(), BodyError> {
 
 /// Checks a protobuf message before it is decoded.
 pub(crate) fn check_protobuf(message: &[u8]) -> Result<(), BodyError> {
+    check_items(count_items(message))
+}
+
+/// Returns the number of strings and nested messages. Counting stops beyond the limit.
+pub(crate) fn count_items(message: &[u8]) -> usize {
     let mut count = 0;
     count_fields(message, 0, &mut count);
-    check_items(count)
+    count
 }
 
 /// Checks a sequence of protobuf messages, each preceded by its length.
@@ -61,26 +66,37 @@ fn take_delimited<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(taken)
 }
 
-/// Counts length-delimited fields up to the first malformed one, as far as the decoder would allocate.
-/// Without a schema, a string is searched like a message, which can only raise the count.
-fn count_fields(mut message: &[u8], depth: usize, count: &mut usize) {
-    while !message.is_empty() && *count <= ITEMS_MAX && depth <= DEPTH_MAX {
-        let Ok(key) = decode_varint(&mut message) else { return };
-        let skipped = match key & 7 {
-            0 if decode_varint(&mut message).is_ok() => 0,
-            1 => 8,
-            2 => {
-                let Some(inner) = take_delimited(&mut message) else { return };
-                *count += 1;
-                count_fields(inner, depth + 1, count);
-                0
+/// Returns the tag and contents of each length-delimited field, up to the first malformed field.
+pub(crate) fn delimited_fields(mut message: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
+    std::iter::from_fn(move || {
+        loop {
+            if message.is_empty() {
+                return None;
             }
-            // The start or the end of a group.
-            3 | 4 => 0,
-            5 => 4,
-            _ => return,
-        };
-        message = message.get(skipped..).unwrap_or_default();
+            let key = decode_varint(&mut message).ok()?;
+            let skipped = match key & 7 {
+                0 if decode_varint(&mut message).is_ok() => 0,
+                1 => 8,
+                2 => return Some((key >> 3, take_delimited(&mut message)?)),
+                // The start or the end of a group.
+                3 | 4 => 0,
+                5 => 4,
+                _ => return None,
+            };
+            message = message.get(skipped..).unwrap_or_default();
+        }
+    })
+}
+
+/// Counts length-delimited fields, as far as the decoder would allocate. Without a schema, a string
+/// is searched like a message, which can only raise the count.
+fn count_fields(message: &[u8], depth: usize, count: &mut usize) {
+    for (_, inner) in delimited_fields(message) {
+        if *count > ITEMS_MAX || depth > DEPTH_MAX {
+            return;
+        }
+        *count += 1;
+        count_fields(inner, depth + 1, count);
     }
 }
 

@@ -14,7 +14,9 @@ pub(crate) mod reports;
 pub(crate) mod wire;
 
 use crate::api::json::text_response;
-use crate::compression::decode_snappy;
+use crate::api::request_limits::{count_items, delimited_fields};
+use crate::compression::{BODY_BYTES_MAX, decode_snappy};
+use crate::memory;
 use crate::monitor::Monitor;
 use crate::storage::rejections::status_of;
 use bytes::Bytes;
@@ -24,6 +26,7 @@ use prost::Message;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use synod_kv_runtime::memory::Reservation;
 use synod_promql::{Histogram, Labels, NAME};
 use synod_tsdb::{Exemplar, SeriesId};
 use wire::{WriteRequest, WriteRequestV2};
@@ -35,6 +38,12 @@ pub(crate) const VERSION1: &str = "prometheus.WriteRequest";
 pub(crate) const VERSION2: &str = "io.prometheus.write.v2.Request";
 /// Maximum total size of a 2.0 request's symbols, counted once per reference.
 const EXPANDED_BYTES_MAX: usize = 64 << 20;
+/// A text is in memory in the body, in the decoded message and in a label.
+const TEXT_COPIES: usize = 3;
+/// The memory of a decoded string or message, besides its text.
+const ITEM_BYTES: usize = 128;
+/// A packed number of one byte is decoded to eight, in a growing vector, and then converted.
+const PACKED_FACTOR: usize = 24;
 
 type HttpError = (StatusCode, String);
 
@@ -122,7 +131,16 @@ fn ingest_request(
     }
     // Reject before ingesting anything, so that the sender can retry the request unchanged.
     monitor.check_disk_space(false).map_err(|reason| (StatusCode::SERVICE_UNAVAILABLE, reason))?;
+    let mut memory = Reservation::default();
+    let mut reserve = |total: usize| -> Result<(), HttpError> {
+        memory.grow_to(total).map_err(|why| {
+            (memory::status(why, StatusCode::PAYLOAD_TOO_LARGE), why.to_string())
+        })
+    };
+    let length = snap::raw::decompress_len(request.body()).unwrap_or_default();
+    reserve(request.body().len() + length.min(BODY_BYTES_MAX as usize))?;
     let body = decode_snappy(request.body())?;
+    reserve(request.body().len() + decoded_bytes(&body, version2))?;
     let bad = |e: prost::DecodeError| (StatusCode::BAD_REQUEST, e.to_string());
     let mut outcome = WriteOutcome::default();
     let batch = if version2 {
@@ -133,6 +151,21 @@ fn ingest_request(
     };
     append(monitor, batch, &mut outcome);
     Ok((outcome, version2))
+}
+
+/// Estimates the memory that decoding and storing a request needs.
+fn decoded_bytes(body: &[u8], version2: bool) -> usize {
+    // The tag of the series, and those of their fields that hold packed numbers.
+    let (series_tag, packed_tags): (u64, &[u64]) = if version2 { (5, &[1, 3, 4]) } else { (1, &[4]) };
+    let series = delimited_fields(body).filter(|(tag, _)| *tag == series_tag);
+    let fields = series.flat_map(|(_, series)| delimited_fields(series));
+    let packed = fields.filter(|(tag, _)| packed_tags.contains(tag));
+    let packed: usize = packed.map(|(_, field)| field.len()).sum();
+    // A reference takes at least one byte, and stands for at most the longest symbol.
+    let symbols = delimited_fields(body).filter(|(tag, _)| version2 && *tag == 4);
+    let longest = symbols.map(|(_, symbol)| symbol.len()).max().unwrap_or_default();
+    let expanded = packed.saturating_mul(longest).min(EXPANDED_BYTES_MAX);
+    body.len() * TEXT_COPIES + count_items(body) * ITEM_BYTES + packed * PACKED_FACTOR + expanded
 }
 
 /// A decoded series. Samples are pairs of timestamp and value.

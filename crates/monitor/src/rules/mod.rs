@@ -8,6 +8,8 @@ mod webhook;
 
 pub(crate) use load::load;
 
+use crate::api::fanout::Fanout;
+use crate::api::params::CancelFlag;
 use crate::monitor::{Monitor, now_ms};
 use crate::scrape::manager::ClusterContext;
 use notifier::Notifier;
@@ -141,16 +143,21 @@ impl RuleManager {
 /// The storage that rules read from and write to.
 struct RuleStore<'a> {
     monitor: &'a Monitor,
-    deadline: Instant,
+    /// This node's series, within the memory budget and the query timeout.
+    source: Fanout<'a>,
 }
 
 impl SeriesSource for RuleStore<'_> {
     fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
-        self.monitor.select(matchers, from, to)
+        self.source.select(matchers, from, to)
+    }
+
+    fn reserve(&self, samples: usize) -> Result<(), String> {
+        self.source.reserve(samples)
     }
 
     fn is_cancelled(&self) -> bool {
-        Instant::now() > self.deadline
+        self.source.is_cancelled()
     }
 }
 
@@ -186,7 +193,8 @@ impl RuleStore<'_> {
 
 impl Monitor {
     fn rule_store(&self) -> RuleStore<'_> {
-        RuleStore { monitor: self, deadline: Instant::now() + self.0.settings.query_timeout }
+        let deadline = Instant::now() + self.0.settings.query_timeout;
+        RuleStore { monitor: self, source: Fanout::new(self, true, &CancelFlag::default(), deadline) }
     }
 }
 

@@ -2,7 +2,6 @@
 
 use crate::monitor::{Monitor, Shared, held, now_ms};
 use crate::storage::disk_guard::IngestLevel;
-use std::collections::BTreeSet;
 use std::fs;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -93,36 +92,34 @@ impl Monitor {
         synod_tsdb::select_all(&self.0.head, self.blocks(), matchers, from, to, max)
     }
 
-    /// Returns the matching label sets from the head and the blocks. See [`Head::labels_of`].
+    /// Adds the matching label sets of the head and the blocks to `found`. See [`Head::labels_of`].
     pub(crate) fn labels_of(
         &self,
         sets: &[Vec<Matcher>],
         from: i64,
         to: i64,
-    ) -> Result<BTreeSet<Labels>, String> {
-        let mut found = self.head().labels_of(sets, from, to);
-        if let Some(blocks) = self.blocks() {
-            blocks.labels_of(sets, from, to, &mut found)?;
-        }
-        Ok(found)
+        found: &mut impl Extend<Labels>,
+    ) -> Result<(), String> {
+        let recent = self.head().labels_of(sets, from, to);
+        found.extend(recent);
+        self.blocks().map_or(Ok(()), |blocks| blocks.labels_of(sets, from, to, found))
     }
 
-    /// Returns all label names, or all values of the label `name`, from the head and from every
-    /// block that overlaps the range. Individual series are not checked against the range.
+    /// Adds all label names, or all values of the label `name`, of the head and of every block that
+    /// overlaps the range. Individual series are not checked against the range.
     pub(crate) fn label_strings(
         &self,
         name: Option<&str>,
         from: i64,
         to: i64,
-    ) -> Result<BTreeSet<String>, String> {
-        let mut all: BTreeSet<String> = match name {
-            None => self.head().label_names().into_iter().collect(),
-            Some(name) => self.head().label_values(name).into_iter().collect(),
+        all: &mut impl Extend<String>,
+    ) -> Result<(), String> {
+        let recent = match name {
+            None => self.head().label_names(),
+            Some(name) => self.head().label_values(name),
         };
-        if let Some(blocks) = self.blocks() {
-            blocks.label_strings(name, from, to, &mut all)?;
-        }
-        Ok(all)
+        all.extend(recent);
+        self.blocks().map_or(Ok(()), |blocks| blocks.label_strings(name, from, to, all))
     }
 }
 

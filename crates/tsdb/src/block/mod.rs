@@ -21,7 +21,6 @@ use hashbrown::HashMap;
 use index::{IndexReader, SeriesEntry, SeriesReader, SymbolCache};
 use meta::{BlockId, BlockMeta, PACKED_SUFFIX};
 use packed::{PackedFile, PackedReader, StoredChunk};
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -267,13 +266,13 @@ impl Block {
         sets: &[Vec<Matcher>],
         from: i64,
         to: i64,
-        found: &mut BTreeSet<Labels>,
+        found: &mut impl Extend<Labels>,
     ) -> Result<(), BlockError> {
         let sets = if sets.is_empty() { &[Vec::new()] } else { sets };
         for set in sets {
             self.matching(set, |_, labels, entry| {
                 if entry.chunks.iter().any(|c| c.min <= to && c.max >= from) {
-                    found.insert(labels);
+                    found.extend([labels]);
                 }
                 Ok(())
             })?;
