@@ -288,7 +288,11 @@ impl Monitor {
     }
 
     /// Finds the label sets of the series that match `match[]` in the requested time range.
-    fn matching_series(&self, form: &Params, found: &mut impl Extend<Labels>) -> Result<(), ApiError> {
+    fn matching_series(
+        &self,
+        form: &Params,
+        found: &mut impl Extend<Labels>,
+    ) -> Result<(), ApiError> {
         let mut sets = Vec::new();
         for selector in form.all("match[]") {
             let matchers = parse_selector(selector)

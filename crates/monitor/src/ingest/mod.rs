@@ -133,9 +133,9 @@ fn ingest_request(
     monitor.check_disk_space(false).map_err(|reason| (StatusCode::SERVICE_UNAVAILABLE, reason))?;
     let mut memory = Reservation::default();
     let mut reserve = |total: usize| -> Result<(), HttpError> {
-        memory.grow_to(total).map_err(|why| {
-            (memory::status(why, StatusCode::PAYLOAD_TOO_LARGE), why.to_string())
-        })
+        memory
+            .grow_to(total)
+            .map_err(|why| (memory::status(why, StatusCode::PAYLOAD_TOO_LARGE), why.to_string()))
     };
     let length = snap::raw::decompress_len(request.body()).unwrap_or_default();
     reserve(request.body().len() + length.min(BODY_BYTES_MAX as usize))?;
@@ -156,7 +156,8 @@ fn ingest_request(
 /// Estimates the memory that decoding and storing a request needs.
 fn decoded_bytes(body: &[u8], version2: bool) -> usize {
     // The tag of the series, and those of their fields that hold packed numbers.
-    let (series_tag, packed_tags): (u64, &[u64]) = if version2 { (5, &[1, 3, 4]) } else { (1, &[4]) };
+    let (series_tag, packed_tags): (u64, &[u64]) =
+        if version2 { (5, &[1, 3, 4]) } else { (1, &[4]) };
     let series = delimited_fields(body).filter(|(tag, _)| *tag == series_tag);
     let fields = series.flat_map(|(_, series)| delimited_fields(series));
     let packed = fields.filter(|(tag, _)| packed_tags.contains(tag));

@@ -194,7 +194,10 @@ impl RuleStore<'_> {
 impl Monitor {
     fn rule_store(&self) -> RuleStore<'_> {
         let deadline = Instant::now() + self.0.settings.query_timeout;
-        RuleStore { monitor: self, source: Fanout::new(self, true, &CancelFlag::default(), deadline) }
+        RuleStore {
+            monitor: self,
+            source: Fanout::new(self, true, &CancelFlag::default(), deadline),
+        }
     }
 }
 
