@@ -5,6 +5,7 @@ mod bbolt;
 pub mod certificate;
 pub mod client;
 pub mod config;
+pub mod demo;
 mod etcd_snapshot;
 pub mod hadoop;
 pub mod job;

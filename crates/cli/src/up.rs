@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::Write;
 use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 use synod_api_proto::etcdserverpb as pb;
@@ -74,8 +75,59 @@ struct Node {
     dir: PathBuf,
 }
 
+impl UpArgs {
+    /// Returns the arguments for three nodes that run jobs, and start without data.
+    pub(crate) fn scratch(data_dir: &str, port_offset: Option<u16>) -> UpArgs {
+        UpArgs {
+            nodes: 3,
+            data_dir: std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.into()),
+            fresh: true,
+            protocol: None,
+            jobs: true,
+            proxy: None,
+            port_offset,
+            settings: Vec::new(),
+        }
+    }
+}
+
+/// The addresses of a cluster that has started.
+pub(crate) struct LocalCluster {
+    /// The client addresses, separated by commas.
+    pub endpoints: String,
+    /// The shell command that selects this cluster, unless it has the default ports.
+    pub export: Option<String>,
+    pub console: String,
+    pub proxy: Option<String>,
+}
+
+impl LocalCluster {
+    fn new(nodes: &[Node], proxy_plan: &ProxyPlan) -> LocalCluster {
+        let endpoints: Vec<_> = nodes.iter().map(|n| format!("127.0.0.1:{}", n.client)).collect();
+        let endpoints = endpoints.join(",");
+        let export = format!("export SYNOD_ENDPOINTS={endpoints}");
+        LocalCluster {
+            endpoints,
+            export: (nodes[0].client != CLIENT_PORT).then_some(export),
+            console: format!("http://127.0.0.1:{}/console", nodes[0].client),
+            proxy: match proxy_plan {
+                ProxyPlan::Enabled(ports) => Some(ports.listen.clone()),
+                ProxyPlan::Unavailable(_) | ProxyPlan::Disabled => None,
+            },
+        }
+    }
+}
+
+/// Work that runs on a local cluster. The cluster stops when it ends.
+pub(crate) type Workload = Pin<Box<dyn Future<Output = Outcome>>>;
+
 /// Runs `synod up`.
 pub fn run(args: UpArgs) -> Outcome {
+    run_with(args, None)
+}
+
+/// Runs a local cluster. A `workload` replaces the banner.
+pub(crate) fn run_with(args: UpArgs, workload: Option<fn(LocalCluster) -> Workload>) -> Outcome {
     if args.nodes == 0 || args.nodes > NODES_MAX {
         return Err(format!("--nodes is 1 to {NODES_MAX}"));
     }
@@ -100,7 +152,7 @@ pub fn run(args: UpArgs) -> Outcome {
         .enable_all()
         .build()
         .map_err(|e| format!("cannot start a runtime: {e}"))?;
-    runtime.block_on(supervise(&args, &nodes, proxy_plan, s3_disabled, &apis))
+    runtime.block_on(supervise(&args, &nodes, proxy_plan, s3_disabled, &apis, workload))
 }
 
 /// Returns why the default S3 ports are not used: one is taken, or the settings override them.
@@ -380,6 +432,7 @@ async fn supervise(
     proxy_plan: ProxyPlan,
     s3_disabled: Option<String>,
     apis: &[(&str, String)],
+    workload: Option<fn(LocalCluster) -> Workload>,
 ) -> Outcome {
     let begun = Instant::now();
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
@@ -407,14 +460,18 @@ async fn supervise(
         }
         ProxyPlan::Unavailable(_) | ProxyPlan::Disabled => None,
     };
-    let after = begun.elapsed();
-    let objects = match s3_disabled {
-        Some(reason) => vec![reason],
-        None => s3_banner_lines(nodes).await,
+    let mut workload = if let Some(workload) = workload {
+        workload(LocalCluster::new(nodes, &proxy_plan))
+    } else {
+        let after = begun.elapsed();
+        let objects = match s3_disabled {
+            Some(reason) => vec![reason],
+            None => s3_banner_lines(nodes).await,
+        };
+        print_banner(args, nodes, &mut children, &proxy_plan, (&objects, apis), after);
+        Box::pin(std::future::pending())
     };
-    let more = (&objects[..], apis);
-    print_banner(args, nodes, &mut children, &proxy_plan, more, after);
-    loop {
+    let outcome = loop {
         report_exits(args, nodes, &mut children, &mut reported);
         if let (Some(Ok(Some(status))), ProxyPlan::Enabled(ports)) =
             (proxy.as_mut().map(Child::try_wait), &proxy_plan)
@@ -427,16 +484,18 @@ async fn supervise(
             return Err("all nodes have exited; see their logs".into());
         }
         tokio::select! {
-            _ = interrupt.recv() => break,
-            _ = terminate.recv() => break,
-            _ = hangup.recv() => break,
+            _ = interrupt.recv() => break Ok(()),
+            _ = terminate.recv() => break Ok(()),
+            _ = hangup.recv() => break Ok(()),
+            outcome = &mut workload => break outcome,
             () = tokio::time::sleep(Duration::from_millis(300)) => {}
         }
-    }
+    };
+    drop(workload);
     print_line("stopping");
     children.extend(proxy);
     stop(&mut children).await;
-    Ok(())
+    outcome
 }
 
 /// Reports nodes that exited or were killed, for example as a failure drill. The other nodes keep
@@ -534,7 +593,8 @@ fn print_banner(
     }
     print_line(&format!("  etcd clients  {}", list(|n| n.client)));
     print_line(&format!("  http          {}  (/metrics, /health)", list(|n| n.http)));
-    print_line(&format!("  console       http://127.0.0.1:{}/console", nodes[0].client));
+    let cluster = LocalCluster::new(nodes, proxy_plan);
+    print_line(&format!("  console       {}", cluster.console));
     match proxy_plan {
         ProxyPlan::Enabled(ProxyPorts { listen, pages, dns }) => {
             let pages = pages.iter().map(|at| format!("  (status page: http://{at}/)"));
@@ -558,10 +618,8 @@ fn print_banner(
     let examples = ["put greeting hello", "watch greeting --from 1", "status"];
     let mut hints: Vec<String> =
         examples.iter().map(|examples| format!("{synod} {examples}")).collect();
-    if nodes[0].client != CLIENT_PORT {
-        // Commands would otherwise use the default ports.
-        let endpoints = list(|n| n.client).replace("  ", ",");
-        hints.insert(0, format!("export SYNOD_ENDPOINTS={endpoints}"));
+    if let Some(export) = cluster.export {
+        hints.insert(0, export);
     }
     for (i, hint) in hints.iter().enumerate() {
         print_line(&format!("{}{hint}", if i == 0 { "try   " } else { "      " }));
@@ -570,12 +628,12 @@ fn print_banner(
 }
 
 /// Prints a line, ignoring errors so that the nodes survive a closed stdout.
-fn print_line(line: &str) {
+pub(crate) fn print_line(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
 /// Returns `synod` if `PATH` resolves that to this binary, or else the quoted path.
-fn this_program() -> String {
+pub(crate) fn this_program() -> String {
     let Ok(program) = std::env::current_exe() else { return "synod".into() };
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).map(|dir| dir.join("synod")).find(|p| p.exists());

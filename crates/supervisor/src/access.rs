@@ -3,7 +3,7 @@
 use crate::Outcome;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{Args, Command, CommandFactory, FromArgMatches};
+use clap::{Args, Command, FromArgMatches};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -143,11 +143,11 @@ pub fn access() -> &'static Access {
 }
 
 /// Parses the command line, and stores its access settings for all later connections.
-pub fn parse<C: CommandFactory + FromArgMatches>(
+pub fn parse<C: FromArgMatches>(
+    mut command: clap::Command,
     words: impl IntoIterator<Item = OsString>,
     with_tip: fn(clap::Error) -> clap::Error,
 ) -> Outcome<C> {
-    let mut command = C::command();
     let all =
         command.try_get_matches_from_mut(words).unwrap_or_else(|e| exit_with_usage(&with_tip(e)));
     let (mut innermost, mut command) = (&all, &command);

@@ -1,7 +1,8 @@
 //! The binary's entry point: command definitions, allocator and startup. The commands are
-//! implemented in the `server`, `cli`, `agent` and `bench` crates.
+//! implemented in the `server`, `cli`, `supervisor` and `bench` crates.
 
 mod cli_compat;
+mod help;
 
 /// The system allocator costs a tenth of a loaded node's time; see
 /// `docs/decisions/0002-dependencies.md`.
@@ -38,14 +39,14 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use synod_bench::BenchArgs;
 use synod_cli::{
-    backup, certificate, client, config, hadoop, job, journal, manual, mapreduce, object, series,
+    backup, certificate, client, config, demo, hadoop, job, journal, manual, mapreduce, object, series,
     sim, snapshot, takeover, up,
 };
 use synod_server::settings::{self, ServerArgs};
 use synod_server::{ClusterFileArgs, ProxyArgs, WorkerArgs, sd_notify};
 use synod_supervisor::{access, note};
 
-/// Coordination of distributed systems in one binary.
+/// Run a distributed application, and find out what is wrong with it.
 #[derive(Parser)]
 #[command(name = "synod", version, max_term_width = 100, propagate_version = true)]
 #[command(mut_subcommands(cli_compat::add_synonyms))]
@@ -56,6 +57,8 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Run a small shop on a local cluster, break it, and watch Synod find the cause
+    Demo(demo::DemoArgs),
     /// Start a local cluster, with each node in its own process
     Up(up::UpArgs),
     /// Benchmark any etcd-compatible endpoint
@@ -157,7 +160,7 @@ fn main() -> ExitCode {
     disable_huge_pages();
     let message =
         cli_compat::normalize_args(hadoop::expand_alias(std::env::args_os()), Cli::command);
-    let command = match access::parse::<Cli>(message, cli_compat::with_tip) {
+    let command = match access::parse::<Cli>(help::group_commands(Cli::command()), message, cli_compat::with_tip) {
         Ok(cli) => cli.command,
         Err(e) => {
             note(&e);
@@ -173,6 +176,7 @@ fn main() -> ExitCode {
             set_private_umask();
             sd_notify::take_socket();
         }
+        Command::Demo(args) if args.starts_cluster() => set_private_umask(),
         Command::Backup(_) | Command::Snapshot(_) | Command::Takeover(_) => set_private_umask(),
         Command::Client(command) if command.holds_resource() => {}
         Command::Job(command) if command.holds_resource() => {}
@@ -181,6 +185,7 @@ fn main() -> ExitCode {
         _ => exit_on_broken_pipe(),
     }
     let done = match command {
+        Command::Demo(args) => demo::run(args),
         Command::Up(args) => up::run(args),
         Command::Bench(args) => synod_bench::run(args),
         Command::Etcd { flags } => synod_server::run_etcd(&flags, &known_env_vars()),

@@ -139,7 +139,7 @@ pub enum ClientCommand {
     Query(QueryArgs),
     /// List a node's scrape targets and their status
     Targets(TargetsArgs),
-    /// Show a live view of the cluster (nodes, load, links, alerts) or of a service's instances
+    /// Show a live view of the cluster's nodes, or of a service's instances
     Top(TopArgs),
     /// List pending and firing alerts
     Alerts(AlertsArgs),

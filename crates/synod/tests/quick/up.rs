@@ -24,12 +24,17 @@ struct Up {
 impl Up {
     /// Starts `synod up`, and waits until it prints the given text.
     fn start(dir: &Path, extra: &[&str], until: &str) -> Up {
+        let args = [&["up", "--data-dir", dir.to_str().expect("a path")], extra].concat();
+        Up::spawn(dir, &args, until)
+    }
+
+    fn spawn(dir: &Path, args: &[&str], until: &str) -> Up {
         require_root("create a network namespace");
         let log = dir.join("up.log");
         let process = Command::new("unshare")
-            .args(["--net", "python3", "-c", IN_NAMESPACE, env!("CARGO_BIN_EXE_synod"), "up"])
-            .args(["--data-dir", dir.to_str().expect("a path")])
-            .args(extra)
+            .args(["--net", "python3", "-c", IN_NAMESPACE, env!("CARGO_BIN_EXE_synod")])
+            .args(args)
+            .current_dir(dir)
             .stdin(Stdio::null())
             .stdout(File::create(&log).expect("a log"))
             .stderr(File::options().append(true).open(&log).expect("a log"))
@@ -187,4 +192,18 @@ fn up_exits_with_error_on_invalid_setting() {
     let mut up = Up::start(temp_dir.path(), &["--", "--election-ms", "10"], "three times");
     assert!(!up.process.wait().expect("it ends").success());
     assert!(up.printed().contains("election-ms (10)"), "{}", up.printed());
+}
+
+#[test]
+fn demo_fault_is_diagnosed() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let demo = Up::spawn(dir.path(), &["demo"], "Ctrl-C stops the demo");
+    demo.run(&["demo", "break", "payment"]);
+    synod_testkit::wait_for("a verdict on payment", Duration::from_secs(90), || {
+        let report = demo.run(&["explain"]);
+        if report.contains("at payment") { Ok(()) } else { Err(report) }
+    });
+    assert!(demo.run(&["job", "logs", "payment"]).contains("the connection pool is exhausted"));
+    demo.run(&["demo", "repair"]);
+    demo.end("INT");
 }
