@@ -14,8 +14,8 @@ const GROUPS: [(&str, &[&str]); 9] = [
     (
         "Operate a cluster",
         &[
-            "server", "worker", "proxy", "member", "backup", "snapshot", "cell", "endpoint", "alarm",
-            "compact",
+            "server", "worker", "proxy", "member", "backup", "snapshot", "cell", "endpoint",
+            "alarm", "compact",
         ],
     ),
     ("Control access", &["cluster-file", "user", "role", "auth", "certificate", "secrets"]),

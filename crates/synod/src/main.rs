@@ -39,8 +39,8 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use synod_bench::BenchArgs;
 use synod_cli::{
-    backup, certificate, client, config, demo, hadoop, job, journal, manual, mapreduce, object, series,
-    sim, snapshot, takeover, up,
+    backup, certificate, client, config, demo, hadoop, job, journal, manual, mapreduce, object,
+    series, sim, snapshot, takeover, up,
 };
 use synod_server::settings::{self, ServerArgs};
 use synod_server::{ClusterFileArgs, ProxyArgs, WorkerArgs, sd_notify};
@@ -160,7 +160,11 @@ fn main() -> ExitCode {
     disable_huge_pages();
     let message =
         cli_compat::normalize_args(hadoop::expand_alias(std::env::args_os()), Cli::command);
-    let command = match access::parse::<Cli>(help::group_commands(Cli::command()), message, cli_compat::with_tip) {
+    let command = match access::parse::<Cli>(
+        help::group_commands(Cli::command()),
+        message,
+        cli_compat::with_tip,
+    ) {
         Ok(cli) => cli.command,
         Err(e) => {
             note(&e);
