@@ -1,44 +1,44 @@
 // @ts-check
-// Buttons that change the cluster, and the question before each.
+// Buttons that change the cluster, and their confirmation dialog.
 
-import { ask_text, why_of } from "./ask.js";
-import { brief, element, make_with, plain } from "./base.js";
+import { error_message, fetch_text } from "./api.js";
+import { abbreviate, element, escape_bidi, make_with } from "./base.js";
 
-const OF_JOBS = "the right to write synod/job/";
+const JOB_PERMISSION = "write permission on synod/job/";
 
-/** @type {Record<string, {word: string, asks: (name: string) => string, follows: string, needs: string}>} */
+/** @type {Record<string, {label: string, question_for: (name: string) => string, effect: string, permission: string}>} */
 const ACTIONS = {
   lead: {
-    word: "Make leader",
-    asks: (name) => `Let ${name} lead?`,
-    follows: "The leader hands over. Writes wait for a moment, and none is lost.",
-    needs: "the role root",
+    label: "Make leader",
+    question_for: (name) => `Make ${name} the leader?`,
+    effect: "Leadership is transferred. Writes pause briefly, and none are lost.",
+    permission: "the root role",
   },
   drain: {
-    word: "Drain",
-    asks: (name) => `Drain ${name}?`,
-    follows: "It gets no new tasks. Its services move to other machines, and its jobs run to their end.",
-    needs: OF_JOBS,
+    label: "Drain",
+    question_for: (name) => `Drain ${name}?`,
+    effect: "It gets no new tasks. Its services move to other machines, and its jobs run to completion.",
+    permission: JOB_PERMISSION,
   },
-  undrain: { word: "End drain", asks: (name) => `Let ${name} take tasks again?`, follows: "Tasks that wait may begin there at once.", needs: OF_JOBS },
+  undrain: { label: "End drain", question_for: (name) => `End the drain of ${name}?`, effect: "Pending tasks may start there immediately.", permission: JOB_PERMISSION },
   stop: {
-    word: "Stop",
-    asks: (name) => `Stop ${name}?`,
-    follows: "Its tasks are asked to end, and are killed after five seconds. It does not start again by itself.",
-    needs: OF_JOBS,
+    label: "Stop",
+    question_for: (name) => `Stop ${name}?`,
+    effect: "Its tasks are sent a stop signal, and are killed if they do not exit in time. It is not restarted.",
+    permission: JOB_PERMISSION,
   },
-  restart: { word: "Restart", asks: (name) => `Restart ${name}?`, follows: "Its instances begin anew, one after the other, as in an update.", needs: OF_JOBS },
+  restart: { label: "Restart", question_for: (name) => `Restart ${name}?`, effect: "Its instances are restarted one at a time, as in an update.", permission: JOB_PERMISSION },
   rerun: {
-    word: "Run again",
-    asks: (name) => `Run ${name} again?`,
-    follows: "Tasks that still run are stopped. Then all tasks start from the beginning, also those that were done.",
-    needs: OF_JOBS,
+    label: "Run again",
+    question_for: (name) => `Run ${name} again?`,
+    effect: "Running tasks are stopped. Then all tasks start again, including completed ones.",
+    permission: JOB_PERMISSION,
   },
   compact: {
-    word: "Compact",
-    asks: (revision) => `Compact up to revision ${revision}?`,
-    follows: "Old versions of keys are removed for good. The present values stay. Watches that are further behind have to read anew.",
-    needs: "the role root",
+    label: "Compact",
+    question_for: (revision) => `Compact up to revision ${revision}?`,
+    effect: "Old versions of keys are deleted permanently. Current values are kept. Watchers that are further behind must read again.",
+    permission: "the root role",
   },
 };
 
@@ -48,7 +48,7 @@ const ACTIONS = {
  * @param {string} cell for `compact`; empty: the first
  */
 export function button(action, name, cell = "") {
-  return make_with("button", { type: "button", "data-action": action, "data-name": name, "data-cell": cell }, `${ACTIONS[action]?.word}…`);
+  return make_with("button", { type: "button", "data-action": action, "data-name": name, "data-cell": cell }, `${ACTIONS[action]?.label}…`);
 }
 
 /**
@@ -58,9 +58,9 @@ export function button(action, name, cell = "") {
  */
 function act(action, name, cell) {
   if (action === "compact") {
-    return ask_text("/v3/kv/compaction", { method: "POST", headers: cell ? { "synod-cell": cell } : {}, body: JSON.stringify({ revision: name }) });
+    return fetch_text("/v3/kv/compaction", { method: "POST", headers: cell ? { "synod-cell": cell } : {}, body: JSON.stringify({ revision: name }) });
   }
-  return ask_text(`/synod/action/${action === "rerun" ? "restart" : action}?${new URLSearchParams({ name })}`, { method: "POST", headers: { "synod-action": "1" } });
+  return fetch_text(`/synod/action/${action === "rerun" ? "restart" : action}?${new URLSearchParams({ name })}`, { method: "POST", headers: { "synod-action": "1" } });
 }
 
 const question = /** @type {HTMLDialogElement} */ (element("question"));
@@ -68,19 +68,19 @@ const yes = /** @type {HTMLButtonElement} */ (element("do"));
 
 element("page").addEventListener("click", ({ target }) => {
   const { action = "", name = "", cell = "" } = target instanceof HTMLElement ? target.dataset : {};
-  const meant = ACTIONS[action];
-  if (!meant) return;
-  const texts = { asks: brief(meant.asks(name)), follows: meant.follows, needs: `If there are users, you need ${meant.needs}.`, outcome: "", do: meant.word };
-  for (const [id, text] of Object.entries(texts)) element(id).textContent = plain(text);
+  const spec = ACTIONS[action];
+  if (!spec) return;
+  const texts = { prompt: abbreviate(spec.question_for(name)), effect: spec.effect, permission: `If authentication is enabled, this requires ${spec.permission}.`, outcome: "", do: spec.label };
+  for (const [id, text] of Object.entries(texts)) element(id).textContent = escape_bidi(text);
   yes.disabled = false;
   yes.onclick = async () => {
     yes.disabled = true;
     try {
       await act(action, name, cell);
       question.close();
-      dispatchEvent(new Event("known"));
+      dispatchEvent(new Event("loaded"));
     } catch (error) {
-      element("outcome").textContent = plain(`✕ ${why_of(error)}`);
+      element("outcome").textContent = escape_bidi(`✕ ${error_message(error)}`);
       yes.disabled = false;
     }
   };

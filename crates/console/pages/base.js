@@ -1,31 +1,31 @@
 // @ts-check
-// What all pages are made with. Texts of users stay text: nothing here reads markup.
+// Building blocks for all pages. Nothing here parses markup, so users' text stays text.
 
 /**
- * What the address names. `at`: ms since 1970, or `null` for now. `thing`: which of the page's things; empty: all.
- * `range_s`: how far graphs reach back. `asked`: the rest of its query.
- * @typedef {{page: string, thing: string, at: number | null, range_s: number, asked: URLSearchParams}} Place
+ * The parsed URL fragment. `at`: Unix time in ms, or `null` for now. `subject`: the item to show; empty for the list.
+ * `range_s`: the time range of graphs. `params`: all query parameters.
+ * @typedef {{page: string, subject: string, at: number | null, range_s: number, params: URLSearchParams}} Route
  * @typedef {string | Node} Part
  */
 
 /**
- * A page gives its parts anew each time. They have no listeners, so those on the screen can be kept and changed.
- * `every_ms`: how often; 0: once. `past`: whether the time slider moves it.
- * @typedef {{title: string, every_ms: number, past?: boolean, show: (place: Place) => Promise<Part[]>}} Page
+ * A page renders all its parts on each refresh. They have no listeners, so the DOM can be patched in place.
+ * `every_ms`: the refresh interval; 0 for none. `past`: whether it follows the time slider.
+ * @typedef {{title: string, every_ms: number, past?: boolean, show: (route: Route) => Promise<Part[]>}} Page
  */
 
-/** Characters that turn the text around them. */
-const TURNING = /[\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]/g;
+/** Bidirectional control characters, which could reorder the surrounding text. */
+const BIDI_CONTROLS = /[\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]/g;
 /** A longer word may be broken anywhere, and loses its middle in a headline. */
 const WORD_MAX = 48;
 /** A cell with no more characters stays in one line. */
 const CELL_SHORT = 22;
 
 /** @param {string} text */
-export const plain = (text) => text.replace(TURNING, (one) => `\\u${one.charCodeAt(0).toString(16).padStart(4, "0")}`);
+export const escape_bidi = (text) => text.replace(BIDI_CONTROLS, (one) => `\\u${one.charCodeAt(0).toString(16).padStart(4, "0")}`);
 
 /** @param {string} text */
-export const brief = (text) =>
+export const abbreviate = (text) =>
   text.replace(new RegExp(`\\S{${WORD_MAX},}`, "gu"), (word) => `${[...word].slice(0, 28).join("")}…${[...word].slice(-14).join("")}`);
 
 /**
@@ -37,12 +37,12 @@ export function make(name, ...inside) {
   const [tag = "", ...classes] = name.split(".");
   const made = document.createElement(tag);
   if (classes.length) made.className = classes.join(" ");
-  made.append(...inside.filter((part) => part !== "").map((part) => (typeof part === "string" ? plain(part) : part)));
+  made.append(...inside.filter((part) => part !== "").map((part) => (typeof part === "string" ? escape_bidi(part) : part)));
   return made;
 }
 
 /**
- * The same with attributes.
+ * Like `make`, with attributes.
  * @param {string} name
  * @param {Record<string, string>} attributes
  * @param {...Part} inside
@@ -63,14 +63,14 @@ export function element(id) {
 /** @param {string} text */
 export const quiet = (text) => make("p.quiet", text);
 
-/** A state is a sign and a word, and a colour only beside these. */
+/** Status labels. Each has a symbol, so that colour is not the only cue. */
 export const [good, warn, bad] = [
   (/** @type {string} */ text) => make("span.good", `✓ ${text}`),
   (/** @type {string} */ text) => make("span.warn", `! ${text}`),
   (/** @type {string} */ text) => make("span.bad", `✕ ${text}`),
 ];
 
-/** A sentence whose commands stand between backticks. @param {string} text */
+/** Renders text between backticks as code. @param {string} text */
 export const sentence = (text) => make("span", ...text.split("`").map((part, i) => (i % 2 ? make("code", part) : part)));
 
 /**
@@ -86,11 +86,11 @@ export const section = (heading, ...inside) => make("section", heading && make("
  * @param {...Part} buttons
  */
 export function title(name, state, ...buttons) {
-  return make("div.title", make("div", make("h1", brief(name)), state && make("p.quiet", state)), make("div.buttons", ...buttons));
+  return make("div.title", make("div", make("h1", abbreviate(name)), state && make("p.quiet", state)), make("div.buttons", ...buttons));
 }
 
-/** Names and what is known of each; those without anything are left out. @param {[string, Part][]} all */
-export function facts(all) {
+/** A definition list, without the entries that are empty. @param {[string, Part][]} all */
+export function definitions(all) {
   return make("dl", ...all.filter(([, part]) => part).flatMap(([name, part]) => [make("dt", name), make("dd", part)]));
 }
 
@@ -98,10 +98,10 @@ export function facts(all) {
  * A table, without the columns that are empty.
  * @param {string[]} heads
  * @param {Part[][]} rows
- * @param {string} nothing what is said when there are no rows
+ * @param {string} empty_text the text shown if there are no rows
  */
-export function table(heads, rows, nothing) {
-  if (!rows.length) return quiet(nothing);
+export function table(heads, rows, empty_text) {
+  if (!rows.length) return quiet(empty_text);
   const cell = (/** @type {Part} */ part, /** @type {number} */ i) => {
     const text = typeof part === "string" ? part : (part.textContent ?? "");
     const long = text.split(/\s/).some((word) => word.length >= WORD_MAX);
@@ -114,88 +114,88 @@ export function table(heads, rows, nothing) {
 }
 
 /**
- * Lines that each have a time.
+ * A list of timestamped lines.
  * @param {[Part, Part][]} lines
- * @param {string} nothing
+ * @param {string} empty_text
  */
-export function dated(lines, nothing) {
-  if (!lines.length) return quiet(nothing);
+export function timed_list(lines, empty_text) {
+  if (!lines.length) return quiet(empty_text);
   return make("ol.list.dated", ...lines.map(([when, what]) => make("li", make("span", when), make("span", what))));
 }
 
 /**
  * @param {string} page
- * @param {string} thing
- * @param {Record<string, string>} asked
+ * @param {string} subject
+ * @param {Record<string, string>} params
  */
-export function address(page, thing = "", asked = {}) {
-  const query = String(new URLSearchParams(Object.entries(asked).filter(([, value]) => value)));
-  return `#${page}${thing && `/${encodeURIComponent(thing)}`}${query && `?${query}`}`;
+export function address(page, subject = "", params = {}) {
+  const query = String(new URLSearchParams(Object.entries(params).filter(([, value]) => value)));
+  return `#${page}${subject && `/${encodeURIComponent(subject)}`}${query && `?${query}`}`;
 }
 
 /**
- * A link to the page of one thing, at the same moment and with the same range unless `asked` has others.
+ * A link to a page that keeps the current time and range, unless `params` overrides them.
  * @param {string} page
- * @param {string} thing
+ * @param {string} subject
  * @param {string} text
- * @param {Record<string, string>} asked
+ * @param {Record<string, string>} params
  */
-export function link_to(page, thing, text = brief(thing), asked = {}) {
+export function link_to(page, subject, text = abbreviate(subject), params = {}) {
   const here = new URLSearchParams(location.hash.replace(/^[^?]*/, ""));
-  return make_with("a", { href: address(page, thing, { at: here.get("at") ?? "", range: here.get("range") ?? "", ...asked }) }, text);
+  return make_with("a", { href: address(page, subject, { at: here.get("at") ?? "", range: here.get("range") ?? "", ...params }) }, text);
 }
 
 /** Parts with commas between them; empty if there are none. @param {Part[]} parts */
-export const listed = (parts) => (parts.length ? make("span", ...parts.flatMap((part, i) => [i ? ", " : "", part])) : "");
+export const comma_list = (parts) => (parts.length ? make("span", ...parts.flatMap((part, i) => [i ? ", " : "", part])) : "");
 
 /**
- * A field whose words are `find` in the address.
- * @param {Place} place
+ * A search field bound to the `find` parameter.
+ * @param {Route} route
  * @param {string} label
  * @param {...Part} more
  */
-export function search(place, label, ...more) {
+export function search(route, label, ...more) {
   const looks = { type: "search", name: "find", placeholder: label, "aria-label": label, autocomplete: "off", spellcheck: "false" };
-  return make("form.search", make_with("input", { ...looks, value: place.asked.get("find") ?? "" }), ...more);
+  return make("form.search", make_with("input", { ...looks, value: route.params.get("find") ?? "" }), ...more);
 }
 
 /**
- * Links that each set one word of the address.
- * @param {Place} place
+ * Links that each set one parameter.
+ * @param {Route} route
  * @param {string} name
- * @param {[string, string][]} all values, and what they are called
+ * @param {[string, string][]} all values and their labels
  */
-export function choice(place, name, all) {
+export function choice(route, name, all) {
   const one = (/** @type {[string, string]} */ [value, text]) => {
-    const link = link_to(place.page, place.thing, text, { ...Object.fromEntries(place.asked), from: "", [name]: value });
-    if ((place.asked.get(name) ?? "") === value) link.setAttribute("aria-current", "true");
+    const link = link_to(route.page, route.subject, text, { ...Object.fromEntries(route.params), from: "", [name]: value });
+    if ((route.params.get(name) ?? "") === value) link.setAttribute("aria-current", "true");
     return link;
   };
   return make("span.buttons", ...all.map(one));
 }
 
 /** Rows of a list that are shown at a time. */
-export const A_PAGE = 100;
+export const PAGE_SIZE = 100;
 
 /**
- * The part of a long list that the address names, and the links to the parts beside it.
+ * Returns the current page of a list, and the links to the previous and next pages.
  * @template T
- * @param {Place} place
+ * @param {Route} route
  * @param {T[]} all
  * @returns {[T[], Part]}
  */
-export function paged(place, all) {
-  if (all.length <= A_PAGE) return [all, ""];
-  const from = Math.min(Math.max(0, Number(place.asked.get("from")) || 0), all.length - 1);
-  const until = Math.min(from + A_PAGE, all.length);
+export function paginate(route, all) {
+  if (all.length <= PAGE_SIZE) return [all, ""];
+  const from = Math.min(Math.max(0, Number(route.params.get("from")) || 0), all.length - 1);
+  const until = Math.min(from + PAGE_SIZE, all.length);
   const to = (/** @type {number} */ row, /** @type {string} */ text) =>
-    link_to(place.page, place.thing, text, { ...Object.fromEntries(place.asked), from: String(row) });
+    link_to(route.page, route.subject, text, { ...Object.fromEntries(route.params), from: String(row) });
   const where = make("span.quiet", `${from + 1} to ${until} of ${all.length}`);
-  return [all.slice(from, until), make("p.buttons", where, from ? to(from - A_PAGE, "Previous") : "", until < all.length ? to(until, "Next") : "")];
+  return [all.slice(from, until), make("p.buttons", where, from ? to(from - PAGE_SIZE, "Previous") : "", until < all.length ? to(until, "Next") : "")];
 }
 
 /** @param {number} ms since 1970 */
-export function clock(ms) {
+export function format_time(ms) {
   const date = new Date(ms);
   const time = date.toLocaleTimeString([], { hourCycle: "h23" });
   return new Date().toDateString() === date.toDateString() ? time : `${date.toLocaleDateString()} ${time}`;
@@ -220,4 +220,4 @@ export function size(bytes) {
  * @param {number} count
  * @param {string} noun
  */
-export const counted = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
+export const plural = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;

@@ -1,9 +1,9 @@
 // @ts-check
-// Which page is shown, for which moment, and what is searched. All is in the address, so that a link leads there.
+// Routing and refresh. The page, time and search are all in the URL, so that views can be shared.
 
 import { alerts } from "./alerts.js";
-import { why_of } from "./ask.js";
-import { address, bad, clock, element, make, make_with, plain, section } from "./base.js";
+import { error_message } from "./api.js";
+import { address, bad, element, escape_bidi, format_time, make, make_with, section } from "./base.js";
 import { cells } from "./cells.js";
 import { incidents } from "./incidents.js";
 import { jobs } from "./jobs.js";
@@ -19,12 +19,12 @@ import { zookeeper } from "./zookeeper.js";
 
 /** @type {Record<string, import("./base.js").Page>} */
 const PAGES = { now, incidents, alerts, nodes, cells, keys, sessions, zookeeper, services, jobs, objects, query };
-/** The slider reaches back for so long; its left half for most of it. */
-const REACH_MS = 12 * 3600 * 1000;
+/** The span of the time slider. Its scale is quadratic, so recent times get more room. */
+const SLIDER_SPAN_MS = 12 * 3600 * 1000;
 const STEPS = 1000;
 const RANGE_S = 3600;
-/** What comes within this time is shown at once: keys that are typed, answers for graphs. */
-const GATHER_MS = 150;
+/** Debounce time for keystrokes and for background responses. */
+const DEBOUNCE_MS = 150;
 
 const slider = /** @type {HTMLInputElement} */ (element("back"));
 const range = /** @type {HTMLSelectElement} */ (element("range"));
@@ -38,29 +38,29 @@ function decoded(text) {
   }
 }
 
-/** @returns {import("./base.js").Place} */
-function place() {
-  const [, name = "", thing = "", rest = ""] = /^#?([^/?]*)\/?([^?]*)\??(.*)$/.exec(location.hash) ?? [];
-  const asked = new URLSearchParams(rest);
-  const [at, range_s] = [Number(asked.get("at")), Number(asked.get("range"))];
+/** @returns {import("./base.js").Route} */
+function route() {
+  const [, name = "", subject = "", rest = ""] = /^#?([^/?]*)\/?([^?]*)\??(.*)$/.exec(location.hash) ?? [];
+  const params = new URLSearchParams(rest);
+  const [at, range_s] = [Number(params.get("at")), Number(params.get("range"))];
   const page = Object.hasOwn(PAGES, name) ? name : "now";
-  return { page, thing: decoded(thing), at: at > 0 ? at : null, range_s: range_s > 0 ? range_s : RANGE_S, asked };
+  return { page, subject: decoded(subject), at: at > 0 ? at : null, range_s: range_s > 0 ? range_s : RANGE_S, params };
 }
 
 function show_frame() {
-  const { page, thing, at, range_s, asked } = place();
+  const { page, subject, at, range_s, params } = route();
   const link = (/** @type {[string, import("./base.js").Page]} */ [name, { title }]) => {
-    const made = make_with("a", { href: address(name, "", { at: asked.get("at") ?? "", range: asked.get("range") ?? "" }) }, title);
+    const made = make_with("a", { href: address(name, "", { at: params.get("at") ?? "", range: params.get("range") ?? "" }) }, title);
     if (name === page) made.setAttribute("aria-current", "page");
     return made;
   };
   patch(element("pages"), make_with("nav", { id: "pages", "aria-label": "Pages" }, ...Object.entries(PAGES).map(link)));
-  document.title = `${plain(thing) || PAGES[page]?.title} · Synod`;
-  element("moment").textContent = at === null ? "now" : PAGES[page]?.past ? clock(at) : `now; graphs until ${clock(at)}`;
+  document.title = `${escape_bidi(subject) || PAGES[page]?.title} · Synod`;
+  element("moment").textContent = at === null ? "now" : PAGES[page]?.past ? format_time(at) : `now; graphs until ${format_time(at)}`;
   element("live").hidden = at === null;
   range.value = String(range_s);
   if (document.activeElement !== slider) {
-    const back = at === null ? 0 : Math.min(1, Math.max(0, Date.now() - at) / REACH_MS);
+    const back = at === null ? 0 : Math.min(1, Math.max(0, Date.now() - at) / SLIDER_SPAN_MS);
     slider.value = String(Math.round(STEPS * (1 - Math.sqrt(back))));
   }
 }
@@ -74,15 +74,15 @@ function show_in(ms) {
   timer = setTimeout(() => void show(), ms);
 }
 
-/** Shows what the address names, and goes on while it does. */
+/** Renders the current route and schedules the next refresh. */
 async function show() {
-  const [mine, here] = [++turn, place()];
+  const [mine, here] = [++turn, route()];
   const page = PAGES[here.page] ?? now;
   clearTimeout(timer);
   show_frame();
   if (shown_ms && document.hidden) return;
   const begun = performance.now();
-  const parts = await page.show(here).catch(why_of);
+  const parts = await page.show(here).catch(error_message);
   if (mine !== turn) return;
   const is_old = typeof parts === "string" && shown_ms > 0;
   if (typeof parts !== "string") {
@@ -92,16 +92,16 @@ async function show() {
     patch(root, make("div", section("", bad(parts))));
   }
   root.classList.toggle("old", is_old);
-  element("age").textContent = is_old ? plain(`✕ What you see is of ${clock(shown_ms)}: ${parts}`) : "";
-  // A node that answers slowly is asked more rarely.
+  element("age").textContent = is_old ? escape_bidi(`✕ Last updated at ${format_time(shown_ms)}: ${parts}`) : "";
+  // Poll a slow node less often.
   if (page.every_ms && (here.at === null || !page.past)) show_in(Math.max(page.every_ms, performance.now() - begun));
 }
 
-/** Changes words of the address, and stays on the page. @param {Record<string, string>} words */
+/** Changes URL parameters without leaving the page. @param {Record<string, string>} words */
 function set(words) {
-  const { page, thing, asked } = place();
-  history.replaceState(null, "", address(page, thing, { ...Object.fromEntries(asked), ...words }));
-  show_in(GATHER_MS);
+  const { page, subject, params } = route();
+  history.replaceState(null, "", address(page, subject, { ...Object.fromEntries(params), ...words }));
+  show_in(DEBOUNCE_MS);
 }
 
 function open_page() {
@@ -113,7 +113,7 @@ function open_page() {
 }
 
 slider.addEventListener("input", () => {
-  const back = (1 - Number(slider.value) / STEPS) ** 2 * REACH_MS;
+  const back = (1 - Number(slider.value) / STEPS) ** 2 * SLIDER_SPAN_MS;
   set({ at: back ? String(Math.round(Date.now() - back)) : "" });
 });
 range.addEventListener("change", () => set({ range: range.value }));
@@ -122,13 +122,13 @@ element("time").addEventListener("submit", (event) => event.preventDefault());
 for (const kind of ["input", "submit"]) {
   element("page").addEventListener(kind, (event) => {
     event.preventDefault();
-    // A search with a button waits for it.
+    // A form with a button applies only on submit.
     if (kind === "input" && root.querySelector(".search button")) return;
     set({ find: root.querySelector("input")?.value ?? "", from: "" });
   });
 }
 addEventListener("hashchange", open_page);
-addEventListener("known", () => show_in(GATHER_MS));
+addEventListener("loaded", () => show_in(DEBOUNCE_MS));
 document.addEventListener("visibilitychange", () => show_in(0));
 addEventListener("keydown", (event) => {
   const field = root.querySelector("input");

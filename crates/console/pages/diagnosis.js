@@ -1,54 +1,54 @@
 // @ts-check
-// What the diagnosis says, as the pages of all things show it: incidents and changes.
+// Incidents and changes, as all pages show them.
 
-import { aside, ask } from "./ask.js";
-import { bad, brief, clock, dated, duration, facts, link_to, make, quiet, section, sentence } from "./base.js";
+import { cached, fetch_json } from "./api.js";
+import { abbreviate, bad, definitions, duration, format_time, link_to, make, quiet, section, sentence, timed_list } from "./base.js";
 
 /**
- * @typedef {import("./base.js").Place} Place
- * @typedef {{client: string, call: string, keys: string, rate: number, open: number}} Asks
+ * @typedef {import("./base.js").Route} Route
+ * @typedef {{client: string, call: string, keys: string, rate: number, open: number}} ClientPattern
  * @typedef {{id: string, connected: boolean, suspected: boolean, silence_ms: number, round_trip_ms: number,
  *   lost: number}} Peer
  * @typedef {{leader: string, term: number, votes: boolean, applied: number, revision: number, writes: number,
  *   write_ms: number, disk: [number, number] | null, memory: [number, number] | null, files: [number, number] | null,
  *   inodes?: [number, number] | null, up_ms: number, version: string, before: string, certificate_ends_s: number,
  *   used_bytes: number, old_bytes: number, quota_bytes: number, alarms: string[], cells: {name: string}[],
- *   peers: Peer[], asks?: Asks[]}} Signals
+ *   peers: Peer[], asks?: ClientPattern[]}} Signals
  * @typedef {{id: string, name: string, url: string, signals: Signals | null, starts_ms?: number,
  *   ended?: {why: string, ago_ms: number} | null}} Member
- * @typedef {{at_ms: number, kind: string, thing: string, what: string}} Changed
+ * @typedef {{at_ms: number, kind: string, thing: string, what: string}} Change
  * @typedef {{cause: string, node: string, what: string, certainty: string, harm: string, evidence: string[],
- *   remedy: string, since_ms?: number, change?: Changed}} Incident
- * @typedef {Incident & {from_ms: number, until_ms: number | null}} Past
+ *   remedy: string, since_ms?: number, change?: Change}} Incident
+ * @typedef {Incident & {from_ms: number, until_ms: number | null}} IncidentRecord
  * @typedef {{summary: string, incidents: Incident[], warnings: {what: string, remedy: string}[], nodes: Member[],
  *   unusual?: string[], at_ms?: number, events?: [number, string][]}} Diagnosis
  */
 
-const ASIDE_EVERY_MS = 2000;
-/** Of one thing's past, so many lines are shown. */
+const REFRESH_MS = 2000;
+/** Maximum lines in an item's history. */
 const LATEST = 10;
 const RUN_MAX = 3;
-/** Causes whose place is a service. */
-export const OF_SERVICES = ["service down", "bad version", "check flaps", "clients suffer", "instance fails requests"];
+/** Causes whose location is a service. */
+export const SERVICE_CAUSES = ["service down", "bad version", "check flaps", "clients suffer", "instance fails requests"];
 
-/** The page of what a change is about. @type {Record<string, string>} */
+/** The page for each kind of change. @type {Record<string, string>} */
 const PAGE_OF = { cell: "cells", service: "services", deployment: "jobs", bucket: "objects" };
-export const OF_NODES = ["start", "stop", "setting", "version", "certificate", "clock", "leader", "member", "drain"];
+export const NODE_CHANGES = ["start", "stop", "setting", "version", "certificate", "clock", "leader", "member", "drain"];
 
 /**
- * @param {Place} place
+ * @param {Route} route
  * @returns {Promise<Diagnosis>}
  */
-export const diagnosis = ({ at }) => ask(`/synod/diagnosis${at === null ? "" : `?at=${at}`}`);
+export const diagnosis = ({ at }) => fetch_json(`/synod/diagnosis${at === null ? "" : `?at=${at}`}`);
 
 /**
- * Incidents and changes until the moment of a place, the newest first; none while they are not known.
- * @param {Place} place
+ * Returns the incidents and changes up to the route's time, newest first; empty until they have loaded.
+ * @param {Route} route
  */
 export function past({ at }) {
-  /** @type {() => Promise<[Past[], Changed[]]>} */
-  const get = () => Promise.all([ask("/synod/incidents"), ask("/synod/changes")]);
-  const { value, why } = aside("past", ASIDE_EVERY_MS, get);
+  /** @type {() => Promise<[IncidentRecord[], Change[]]>} */
+  const get = () => Promise.all([fetch_json("/synod/incidents"), fetch_json("/synod/changes")]);
+  const { value, why } = cached("past", REFRESH_MS, get);
   const [incidents, changes] = value ?? [[], []];
   return {
     incidents: incidents.filter((one) => one.from_ms <= (at ?? Infinity)),
@@ -57,38 +57,38 @@ export function past({ at }) {
   };
 }
 
-/** @param {Changed} change */
-export function change_words({ kind, thing, what }) {
-  const page = OF_NODES.includes(kind) ? "nodes" : PAGE_OF[kind];
+/** @param {Change} change */
+export function describe_change({ kind, thing, what }) {
+  const page = NODE_CHANGES.includes(kind) ? "nodes" : PAGE_OF[kind];
   const at = what.indexOf(thing);
-  if (!page || !thing || at < 0) return brief(what);
-  return make("span", what.slice(0, at), link_to(page, thing, brief(thing)), brief(what.slice(at + thing.length)));
+  if (!page || !thing || at < 0) return abbreviate(what);
+  return make("span", what.slice(0, at), link_to(page, thing, abbreviate(thing)), abbreviate(what.slice(at + thing.length)));
 }
 
 /** @param {Incident & {from_ms?: number, until_ms?: number | null}} incident */
 export function incident_item(incident) {
   const { what, certainty, change, until_ms, from_ms = incident.since_ms } = incident;
-  const when = !from_ms ? "" : until_ms ? `, ${clock(from_ms)} for ${duration(until_ms - from_ms)}` : `, since ${clock(from_ms)}`;
+  const when = !from_ms ? "" : until_ms ? `, ${format_time(from_ms)} for ${duration(until_ms - from_ms)}` : `, since ${format_time(from_ms)}`;
   const more = [
-    OF_SERVICES.includes(incident.cause) ? link_to("services", incident.node, "The service") : "",
-    until_ms && from_ms ? link_to("now", "", "That moment", { at: String(Math.round((from_ms + until_ms) / 2)) }) : "",
+    SERVICE_CAUSES.includes(incident.cause) ? link_to("services", incident.node, "Service page") : "",
+    until_ms && from_ms ? link_to("now", "", "Cluster at that time", { at: String(Math.round((from_ms + until_ms) / 2)) }) : "",
   ];
   return make(
     "li",
-    make("h3", until_ms ? brief(what) : bad(brief(what)), " ", make("span.sure", `(${certainty}${when})`)),
-    facts([
-      ["Harm", brief(incident.harm)],
-      ["Why", make("span", ...incident.evidence.map((text) => make("div", brief(text).replace(/(\d) (%|ms|s)(?!\w)/g, "$1\u00a0$2"))))],
-      ["After", change ? make("span", `${clock(change.at_ms)}: `, change_words(change)) : ""],
-      ["Do", sentence(incident.remedy)],
+    make("h3", until_ms ? abbreviate(what) : bad(abbreviate(what)), " ", make("span.sure", `(${certainty}${when})`)),
+    definitions([
+      ["Impact", abbreviate(incident.harm)],
+      ["Evidence", make("span", ...incident.evidence.map((text) => make("div", abbreviate(text).replace(/(\d) (%|ms|s)(?!\w)/g, "$1\u00a0$2"))))],
+      ["After", change ? make("span", `${format_time(change.at_ms)}: `, describe_change(change)) : ""],
+      ["Action", sentence(incident.remedy)],
       ["See", more.some(Boolean) ? make("span.buttons", ...more) : ""],
     ]),
   );
 }
 
-/** Many changes of one kind in a row are one line. @param {Changed[]} changes */
+/** Collapses long runs of changes of one kind. @param {Change[]} changes */
 function runs(changes) {
-  /** @type {Changed[][]} */
+  /** @type {Change[][]} */
   const all = [];
   for (const change of changes) {
     const run = all.at(-1);
@@ -100,34 +100,34 @@ function runs(changes) {
 
 /**
  * Incidents and changes in one list.
- * @param {Past[]} incidents
- * @param {Changed[]} changes
- * @param {string} nothing
+ * @param {IncidentRecord[]} incidents
+ * @param {Change[]} changes
+ * @param {string} empty_text
  */
-export function story(incidents, changes, nothing) {
+export function history_list(incidents, changes, empty_text) {
   const wrong = incidents.map(({ from_ms, until_ms, what }) => {
-    const lasted = link_to("incidents", "", until_ms ? `for ${duration(until_ms - from_ms)}` : "goes on", { find: what });
-    return { at: from_ms, part: make("span", bad(brief(what)), ", ", lasted) };
+    const lasted = link_to("incidents", "", until_ms ? `for ${duration(until_ms - from_ms)}` : "ongoing", { find: what });
+    return { at: from_ms, part: make("span", bad(abbreviate(what)), ", ", lasted) };
   });
   const made = runs(changes).map(({ first, more }) => {
-    return { at: first.at_ms, part: make("span", change_words(first), more ? make("span.quiet", `, and ${more} more of this kind`) : "") };
+    return { at: first.at_ms, part: make("span", describe_change(first), more ? make("span.quiet", `, and ${more} more of this kind`) : "") };
   });
   const all = [...wrong, ...made];
   const latest = all.sort((a, b) => b.at - a.at).slice(0, LATEST);
   const more = all.length > LATEST ? make("p", link_to("incidents", "", `${all.length - LATEST} more`)) : "";
-  return make("div", dated(latest.map(({ at, part }) => [clock(at), part]), nothing), more);
+  return make("div", timed_list(latest.map(({ at, part }) => [format_time(at), part]), empty_text), more);
 }
 
 /**
- * What happened to one thing.
- * @param {Place} place
+ * The history of one item.
+ * @param {Route} route
  * @param {string[]} kinds of its changes
- * @param {(incident: Past) => boolean} is_its
+ * @param {(incident: IncidentRecord) => boolean} matches
  */
-export function story_of(place, kinds, is_its) {
-  const { incidents, changes, unknown } = past(place);
-  const own = changes.filter(({ kind, thing }) => kinds.includes(kind) && thing === place.thing);
-  return section("Incidents and changes", unknown ? quiet(unknown) : story(incidents.filter(is_its), own, "This node has seen none."));
+export function history_section(route, kinds, matches) {
+  const { incidents, changes, unknown } = past(route);
+  const own = changes.filter(({ kind, thing }) => kinds.includes(kind) && thing === route.subject);
+  return section("Incidents and changes", unknown ? quiet(unknown) : history_list(incidents.filter(matches), own, "None recorded on this node."));
 }
 
 /** @param {Incident[]} all */

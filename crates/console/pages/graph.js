@@ -1,11 +1,11 @@
 // @ts-check
-// Series and states over time, as pictures.
+// Charts of series and states over time.
 
-import { aside, ask } from "./ask.js";
-import { brief, clock, link_to, make, plain, quiet, size } from "./base.js";
+import { cached, fetch_json } from "./api.js";
+import { abbreviate, escape_bidi, format_time, link_to, make, quiet, size } from "./base.js";
 
 /**
- * @typedef {import("./base.js").Place} Place
+ * @typedef {import("./base.js").Route} Route
  * @typedef {{metric: Record<string, string>, points: [number, number][]}} Line
  * @typedef {{lines: Line[], from: number, to: number, step: number}} Series times are seconds since 1970
  * @typedef {{from_ms: number, until_ms: number, kind: string, words: string, href?: string}} Span
@@ -14,10 +14,10 @@ import { brief, clock, link_to, make, plain, quiet, size } from "./base.js";
 const SVG = "http://www.w3.org/2000/svg";
 const [WIDTH, HEIGHT] = [1000, 100];
 const POINTS = 180;
-/** Parts of a graph that each say their values when one points at them. */
+/** Number of hover regions in a graph, each with a tooltip. */
 const COLUMNS = 45;
 const GRAPHS_EVERY_MS = 10_000;
-/** More are not drawn. */
+/** Maximum lines in a graph. */
 export const LINES = 20;
 
 /** @param {number} value */
@@ -28,7 +28,7 @@ export function short(value) {
 
 /** @typedef {keyof typeof UNITS} Unit */
 
-/** How values are written. */
+/** Value formatters. */
 export const UNITS = {
   count: short,
   bytes: size,
@@ -41,10 +41,10 @@ export const UNITS = {
  * @param {Record<string, string | number>} attributes
  * @param {...(string | Node)} inside
  */
-export function drawn(name, attributes, ...inside) {
+export function svg(name, attributes, ...inside) {
   const made = document.createElementNS(SVG, name);
   for (const [key, value] of Object.entries(attributes)) made.setAttribute(key, String(value));
-  made.append(...inside.map((part) => (typeof part === "string" ? plain(part) : part)));
+  made.append(...inside.map((part) => (typeof part === "string" ? escape_bidi(part) : part)));
   return made;
 }
 
@@ -53,8 +53,8 @@ export function drawn(name, attributes, ...inside) {
  * @param {string} label
  * @param {Node[]} inside
  */
-const stretched = (kind, label, inside) =>
-  drawn("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", class: kind, role: "img", "aria-label": label }, ...inside);
+const stretched_svg = (kind, label, inside) =>
+  svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", class: kind, role: "img", "aria-label": label }, ...inside);
 
 /**
  * @param {number} from_ms
@@ -66,7 +66,7 @@ function times(from_ms, to_ms) {
 }
 
 /**
- * The next round number that is no less, and whose half is round too.
+ * Rounds up to a number whose half is also round.
  * @param {number} value
  * @param {number} base 1024 for bytes, else 1000
  */
@@ -92,31 +92,31 @@ export function plot({ lines, from, to, step }, unit, name_of) {
   const x = (/** @type {number} */ at) => (((at - from) / (to - from)) * WIDTH).toFixed(1);
   const y = (/** @type {number} */ value) => (1 + (1 - (value - least) / (most - least)) * (HEIGHT - 2)).toFixed(1);
   const marks = [most, (most + least) / 2, least];
-  const grid = marks.map((value) => drawn("line", { x1: 0, x2: WIDTH, y1: y(value), y2: y(value), class: "grid" }));
+  const grid = marks.map((value) => svg("line", { x1: 0, x2: WIDTH, y1: y(value), y2: y(value), class: "grid" }));
   const paths = shown.map(({ points }, i) => {
     const steps = points.map(([at, value], k) => {
       const here = `${x(at)} ${y(value)}`;
       return at - (points[k - 1]?.[0] ?? -Infinity) > 1.5 * step ? `M${here}h0` : `L${here}`;
     });
-    return drawn("path", { d: steps.join(""), class: `line c${i % 8}` });
+    return svg("path", { d: steps.join(""), class: `line c${i % 8}` });
   });
   const columns = Array.from({ length: COLUMNS }, (_, i) => {
     const [begin, end] = [from + (i * (to - from)) / COLUMNS, from + ((i + 1) * (to - from)) / COLUMNS];
-    const told = shown.flatMap(({ metric, points }) => {
+    const details = shown.flatMap(({ metric, points }) => {
       const within = points.filter(([at]) => at > begin && at <= end).map(([, value]) => value);
       return within.length ? [`${name_of(metric)} up to ${unit(Math.max(...within))}`] : [];
     });
     const where = { x: x(begin), width: WIDTH / COLUMNS, height: HEIGHT, class: "column" };
-    return drawn("rect", where, drawn("title", {}, [clock(end * 1000), ...told].join("\n")));
+    return svg("rect", where, svg("title", {}, [format_time(end * 1000), ...details].join("\n")));
   });
-  const picture = stretched("", "Values over time; the last ones are below", [...grid, ...paths, ...columns]);
-  return make("div.plot", make("div.values", ...marks.map((value) => make("span", unit(value)))), picture, times(from * 1000, to * 1000));
+  const chart = stretched_svg("", "Values over time; the last ones are below", [...grid, ...paths, ...columns]);
+  return make("div.plot", make("div.values", ...marks.map((value) => make("span", unit(value)))), chart, times(from * 1000, to * 1000));
 }
 
 /**
- * The series that a query finds in the time of a place. `$w` in it is a window that fits a step.
+ * Runs a range query for the route's time range. `$w` stands for a window that suits the step.
  * @param {string} promql
- * @param {Place} place
+ * @param {Route} route
  * @returns {Promise<Series>}
  */
 export async function series(promql, { at, range_s }) {
@@ -124,7 +124,7 @@ export async function series(promql, { at, range_s }) {
   const to = Math.floor((at ?? Date.now()) / 1000);
   const form = new URLSearchParams({ query: windowed(promql, range_s), start: String(to - range_s), end: String(to), step: String(step) });
   /** @type {{metric: Record<string, string>, values?: [number, string][]}[]} */
-  const result = (await ask(`/api/v1/query_range?${form}`)).data.result;
+  const result = (await fetch_json(`/api/v1/query_range?${form}`)).data.result;
   const lines = result.map(({ metric, values = [] }) => {
     const points = values.map(([time, value]) => /** @type {[number, number]} */ ([time, Number(value)]));
     return { metric, points: points.filter(([, value]) => Number.isFinite(value)) };
@@ -139,21 +139,21 @@ export async function series(promql, { at, range_s }) {
 const windowed = (promql, range_s) => promql.replaceAll("[$w]", `[${Math.max(20, Math.round((2 * range_s) / POINTS))}s]`);
 
 /**
- * Graphs with their headings, which lead to their queries.
- * @param {Place} place
+ * Graphs with headings that link to their queries.
+ * @param {Route} route
  * @param {[string, string, Unit][]} wanted heading, PromQL, unit
  * @param {(metric: Record<string, string>) => string} name_of
  */
-export function charts(place, wanted, name_of = (metric) => Object.values(metric).join(" ")) {
-  const every_ms = Math.max(GRAPHS_EVERY_MS, (place.range_s * 1000) / POINTS);
+export function charts(route, wanted, name_of = (metric) => Object.values(metric).join(" ")) {
+  const every_ms = Math.max(GRAPHS_EVERY_MS, (route.range_s * 1000) / POINTS);
   const one = (/** @type {[string, string, Unit]} */ [heading, promql, unit]) => {
-    const { value, why } = aside(`${promql} ${place.at} ${place.range_s}`, every_ms, () => series(promql, place));
-    const asked = { find: windowed(promql, place.range_s), at: String(place.at ?? ""), range: String(place.range_s) };
-    const head = make("h2", heading, " ", make("span.sure", link_to("query", "", "query", asked)));
-    if (!value?.lines.length) return make("section", head, quiet(why ?? (value ? "Nothing is known of this time." : "…")));
+    const { value, why } = cached(`${promql} ${route.at} ${route.range_s}`, every_ms, () => series(promql, route));
+    const params = { find: windowed(promql, route.range_s), at: String(route.at ?? ""), range: String(route.range_s) };
+    const head = make("h2", heading, " ", make("span.sure", link_to("query", "", "query", params)));
+    if (!value?.lines.length) return make("section", head, quiet(why ?? (value ? "No data." : "…")));
     value.lines.sort((a, b) => name_of(a.metric).localeCompare(name_of(b.metric)));
     const legend = value.lines.slice(0, LINES).map(({ metric, points }, i) => {
-      return make("span", make(`span.mark.c${i % 8}`), make("span.quiet", `${brief(name_of(metric))} `), UNITS[unit](points.at(-1)?.[1] ?? 0));
+      return make("span", make(`span.mark.c${i % 8}`), make("span.quiet", `${abbreviate(name_of(metric))} `), UNITS[unit](points.at(-1)?.[1] ?? 0));
     });
     return make("section", head, plot(value, UNITS[unit], name_of), make("p.legend", ...legend));
   };
@@ -161,8 +161,8 @@ export function charts(place, wanted, name_of = (metric) => Object.values(metric
 }
 
 /**
- * States over time, a lane for each thing. What is not known stays empty.
- * @param {Place} place
+ * States over time, with one lane per item. Unknown periods stay empty.
+ * @param {Route} route
  * @param {[import("./base.js").Part, Span[]][]} all
  */
 export function lanes({ at, range_s }, all) {
@@ -171,12 +171,12 @@ export function lanes({ at, range_s }, all) {
   const x = (/** @type {number} */ ms) => Math.round(Math.min(1, Math.max(0, (ms - from_ms) / (to_ms - from_ms))) * (WIDTH - 1));
   const span = (/** @type {Span} */ { from_ms: begin, until_ms, kind, words, href }) => {
     const where = { x: x(begin), width: Math.max(0.5, x(until_ms) - x(begin)), height: HEIGHT, class: kind };
-    const made = drawn("rect", where, drawn("title", {}, `${clock(begin)} ${words}`));
-    return href ? drawn("a", { href, tabindex: -1 }, made) : made;
+    const made = svg("rect", where, svg("title", {}, `${format_time(begin)} ${words}`));
+    return href ? svg("a", { href, tabindex: -1 }, made) : made;
   };
   const rows = all.flatMap(([name, spans]) => {
     const within = spans.filter((one) => one.until_ms >= from_ms && one.from_ms <= to_ms);
-    return [make("span.name", name), stretched("lane", "Over time; the lists on this page say the same", within.map(span))];
+    return [make("span.name", name), stretched_svg("lane", "States over time; the lists on this page have the same data", within.map(span))];
   });
   return make("div.plot", ...rows, times(from_ms, to_ms));
 }

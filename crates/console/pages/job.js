@@ -1,10 +1,10 @@
 // @ts-check
-// One job: what it runs, where, how its instances are, and how that was.
+// The detail page of a job.
 
 import { button } from "./actions.js";
-import { aside, ask } from "./ask.js";
-import { A_PAGE, bad, clock, duration, facts, good, link_to, make, paged, quiet, section, table, title, warn } from "./base.js";
-import { OF_SERVICES, story_of } from "./diagnosis.js";
+import { cached, fetch_json } from "./api.js";
+import { PAGE_SIZE, bad, definitions, duration, format_time, good, link_to, make, paginate, quiet, section, table, title, warn } from "./base.js";
+import { SERVICE_CAUSES, history_section } from "./diagnosis.js";
 import { charts } from "./graph.js";
 
 /**
@@ -27,9 +27,9 @@ const LOGS_EVERY_MS = 2000;
  * @param {number} all
  */
 export function state_of(word, unwell, all) {
-  if (word === "runs" && unwell) return (unwell < all ? warn : bad)(`runs, ${unwell} of ${all} not well`);
+  if (word === "runs" && unwell) return (unwell < all ? warn : bad)(`running, ${unwell} of ${all} unhealthy`);
   if (word === "failed") return bad(word);
-  return word === "runs" ? good(word) : word === "waits" ? warn(word) : word;
+  return word === "runs" ? good("running") : word === "waits" ? warn("pending") : word;
 }
 
 /** @param {{command: string[], image?: {name: string}}} job */
@@ -41,79 +41,79 @@ function program(job) {
 /** @param {Task} task */
 function health(task) {
   if (task.unwell) return bad(task.unwell);
-  return task.healthy_ms ? good(`well for ${duration(Date.now() - task.healthy_ms)}`) : "";
+  return task.healthy_ms ? good(`healthy for ${duration(Date.now() - task.healthy_ms)}`) : "";
 }
 
 /** @param {Detail} found */
 function about({ job, rollout, submitted_ms, open_requests }) {
   const { scaling } = job;
-  const load = open_requests === undefined ? "no balancer tells of its load" : `${Math.round(open_requests)} requests are open`;
+  const load = open_requests === undefined ? "no balancer reports its load" : `${Math.round(open_requests)} requests in flight`;
   const size = scaling
-    ? `${job.count}, of ${scaling.min} to ${scaling.max}: ${load}, and an instance is to have ${scaling.requests}`
+    ? `${job.count}, of ${scaling.min} to ${scaling.max}: ${load}, with a target per instance of ${scaling.requests}`
     : String(job.count);
-  return facts([
-    ["Runs", program(job)],
+  return definitions([
+    ["Command", program(job)],
     [job.stays ? "Instances" : "Tasks", size],
     ["Version", rollout?.version ? `${rollout.version}${rollout.open ? ", which is being rolled out" : ""}` : ""],
-    ["Given up", rollout?.failed ? bad(`version ${rollout.failed.version}: ${rollout.failed.why}`) : ""],
+    ["Rolled back", rollout?.failed ? bad(`version ${rollout.failed.version}: ${rollout.failed.why}`) : ""],
     ["Queue", job.queue ?? ""],
-    ["Since", clock(submitted_ms)],
-    ["Serves as", job.stays ? link_to("services", job.name) : ""],
+    ["Since", format_time(submitted_ms)],
+    ["Service", job.stays ? link_to("services", job.name) : ""],
   ]);
 }
 
 /**
- * How a service was: what people look at first when it is slow.
- * @param {import("./base.js").Place} place
+ * Graphs of a service's instance count and load.
+ * @param {import("./base.js").Route} route
  */
-function history(place) {
-  const of = `{service=${JSON.stringify(place.thing)}}`;
-  return charts(place, [
+function history(route) {
+  const of = `{service=${JSON.stringify(route.subject)}}`;
+  return charts(route, [
     ["Instances", `max by (state) (synod_service_instances${of})`, "count"],
-    ["Open requests at all balancers", `max(synod_service_open_requests${of})`, "count"],
+    ["Requests in flight at all balancers", `max(synod_service_open_requests${of})`, "count"],
   ]);
 }
 
 /**
- * The last that its tasks have written.
+ * The latest output of a job's tasks.
  * @param {string} job
  */
 function logs(job) {
   /** @type {{value?: {task: number, stdout?: string, stderr?: string, error?: string}[], why?: string}} */
-  const { value, why } = aside(`logs ${job}`, LOGS_EVERY_MS, () => ask(`/synod/job/logs?${new URLSearchParams({ job })}`));
+  const { value, why } = cached(`logs ${job}`, LOGS_EVERY_MS, () => fetch_json(`/synod/job/logs?${new URLSearchParams({ job })}`));
   const last = (text = "") => (text ? make("pre", text.trimEnd().split("\n").slice(-LINES_MAX).join("\n")) : "");
   const one = (/** @type {NonNullable<typeof value>[number]} */ { task, stdout, stderr, error }) => {
-    const nothing = error ? bad(error) : stdout || stderr ? "" : "It has written nothing.";
-    return make("li", facts([[`Task ${task}`, nothing], [`Task ${task}`, last(stdout)], [`Errors of ${task}`, last(stderr)]]));
+    const empty_text = error ? bad(error) : stdout || stderr ? "" : "No output.";
+    return make("li", definitions([[`Task ${task}`, empty_text], [`Task ${task}`, last(stdout)], [`Task ${task}, stderr`, last(stderr)]]));
   };
-  return section("Latest output", value?.length ? make("ol.list.logs", ...value.map(one)) : quiet(why ?? (value ? "None has begun." : "…")));
+  return section("Latest output", value?.length ? make("ol.list.logs", ...value.map(one)) : quiet(why ?? (value ? "No task has started." : "…")));
 }
 
-/** @param {import("./base.js").Place} place */
-export async function one_job(place) {
-  const name = place.thing;
+/** @param {import("./base.js").Route} route */
+export async function one_job(route) {
+  const name = route.subject;
   /** @type {Detail} */
-  const found = await ask(`/synod/jobs?${new URLSearchParams({ job: name })}`);
+  const found = await fetch_json(`/synod/jobs?${new URLSearchParams({ job: name })}`);
   const { stays } = found.job;
-  const [tasks, pages] = paged(place, found.tasks.map((task, number) => ({ number, ...task })));
+  const [tasks, pages] = paginate(route, found.tasks.map((task, number) => ({ number, ...task })));
   const rows = tasks.map((task) => [String(task.number), task.words, health(task), task.last_words ? make("pre", task.last_words) : ""]);
   const ends = found.tasks.flatMap((task, number) => (task.before ?? []).map((run) => ({ number, ...run })));
-  const latest = ends.sort((one, other) => other.at_ms - one.at_ms).slice(0, A_PAGE);
-  const ended = latest.map(({ at_ms, number, node, words }) => [clock(at_ms), String(number), link_to("nodes", node), words]);
+  const latest = ends.sort((one, other) => other.at_ms - one.at_ms).slice(0, PAGE_SIZE);
+  const ended = latest.map(({ at_ms, number, node, words }) => [format_time(at_ms), String(number), link_to("nodes", node), words]);
   const past = (found.rollout?.past ?? []).map(({ number, job }) => [String(number), program(job)]);
-  const goes_on = ["runs", "waits"].includes(found.state);
+  const is_active = ["runs", "waits"].includes(found.state);
   const state = state_of(found.state, found.tasks.filter((task) => task.unwell).length, found.tasks.length);
   const before = stays
-    ? story_of(place, ["deployment"], ({ cause, node }) => OF_SERVICES.includes(cause) && node === name)
+    ? history_section(route, ["deployment"], ({ cause, node }) => SERVICE_CAUSES.includes(cause) && node === name)
     : "";
   return [
-    title(name, state, stays ? (goes_on ? button("restart", name) : "") : button("rerun", name), goes_on ? button("stop", name) : ""),
-    found.why && section("Why it waits", make("pre", found.why)),
+    title(name, state, stays ? (is_active ? button("restart", name) : "") : button("rerun", name), is_active ? button("stop", name) : ""),
+    found.why && section("Why it is pending", make("pre", found.why)),
     before ? make("div.halves", section("", about(found)), before) : section("", about(found)),
-    section(stays ? "Instances" : "Tasks", table(["Number", "State", "Health", "Last words"], rows, "It has no tasks."), pages),
-    stays ? history(place) : "",
+    section(stays ? "Instances" : "Tasks", table(["Number", "State", "Health", "Last output"], rows, "It has no tasks."), pages),
+    stays ? history(route) : "",
     logs(name),
-    ended.length ? section("Runs that ended", table(["When", "Number", "Node", "How"], ended, "")) : "",
-    past.length ? section("Earlier versions", table(["Version", "Runs"], past, "")) : "",
+    ended.length ? section("Earlier runs", table(["When", "Number", "Node", "Result"], ended, "")) : "",
+    past.length ? section("Earlier versions", table(["Version", "Command"], past, "")) : "",
   ];
 }

@@ -1,9 +1,9 @@
 // @ts-check
-// What the cluster runs, why something waits, and what the nodes have left.
+// The list of jobs, and the nodes' free resources.
 
 import { button } from "./actions.js";
-import { ask } from "./ask.js";
-import { bad, choice, clock, counted, good, link_to, make, paged, quiet, search, section, table, title, warn } from "./base.js";
+import { fetch_json } from "./api.js";
+import { bad, choice, format_time, good, link_to, make, paginate, plural, quiet, search, section, table, title, warn } from "./base.js";
 import { charts } from "./graph.js";
 import { one_job, state_of } from "./job.js";
 
@@ -17,7 +17,7 @@ import { one_job, state_of } from "./job.js";
  */
 
 /**
- * What is free, and of how much.
+ * Formats a free amount and its total.
  * @param {number} free
  * @param {number} whole
  */
@@ -30,16 +30,16 @@ function part(free, whole) {
 function row({ job, state, queue, submitted_ms, waiting, running, unwell = 0, done, failed, why }) {
   const counts = Object.entries({ waiting, running, done, failed }).filter(([, count]) => count);
   const tasks = counts.map(([word, count]) => `${count} ${word}`).join(", ");
-  return [link_to("jobs", job), state_of(state, unwell, running), tasks, queue, clock(submitted_ms), why.split("\n")[0] ?? ""];
+  return [link_to("jobs", job), state_of(state, unwell, running), tasks, queue, format_time(submitted_ms), why.split("\n")[0] ?? ""];
 }
 
 /** @param {NodeStatus} status */
 const is_faulty = ({ state }) => state === "lost" || state === "full";
 
-/** A worker's state, and since when it has it. @param {NodeStatus} status */
+/** A worker's state and its start time. @param {NodeStatus} status */
 export function worker_state(status) {
   const mark = is_faulty(status) ? bad : status.state === "ready" ? good : warn;
-  return mark(status.since_ms ? `${status.state} since ${clock(status.since_ms)}` : status.state);
+  return mark(status.since_ms ? `${status.state} since ${format_time(status.since_ms)}` : status.state);
 }
 
 /** @param {Report} report */
@@ -53,18 +53,18 @@ function machines({ nodes, drained, node_states }) {
     const drain = offer || drained.includes(node) ? button(drained.includes(node) ? "undrain" : "drain", node) : "";
     return [link_to("nodes", node), worker_state(status), free("cores", 1000), free("memory", 2 ** 30), free("gpus", 1000), drain];
   });
-  return section("Machines", make("div.scrolls", table(["Node", "State", "Cores free", "GiB free", "GPUs free", ""], rows, "No node takes jobs.")));
+  return section("Machines", make("div.scrolls", table(["Node", "State", "Cores free", "GiB free", "GPUs free", ""], rows, "No node accepts jobs.")));
 }
 
 /**
- * A report has only the latest jobs, and what runs is often the oldest.
+ * Adds the running jobs, since a report has only the latest jobs and running ones are often older.
  * @param {Report} report
  * @param {string} find
  */
 async function running_first({ jobs: latest, states }, find) {
   /** @type {Job[]} */
   let running = latest.filter(({ state }) => state === "runs");
-  if (running.length < (states["runs"] ?? 0)) running = (await ask(`/synod/jobs?${new URLSearchParams({ find, state: "runs" })}`)).jobs;
+  if (running.length < (states["runs"] ?? 0)) running = (await fetch_json(`/synod/jobs?${new URLSearchParams({ find, state: "runs" })}`)).jobs;
   const names = new Set(running.map(({ job }) => job));
   return [...running, ...latest.filter(({ job }) => !names.has(job))];
 }
@@ -73,24 +73,24 @@ async function running_first({ jobs: latest, states }, find) {
 export const jobs = {
   title: "Jobs",
   every_ms: 2000,
-  async show(place) {
-    if (place.thing) return one_job(place);
-    const [find, state] = [place.asked.get("find") ?? "", place.asked.get("state") ?? ""];
+  async show(route) {
+    if (route.subject) return one_job(route);
+    const [find, state] = [route.params.get("find") ?? "", route.params.get("state") ?? ""];
     /** @type {Report} */
-    const found = await ask(`/synod/jobs?${new URLSearchParams({ find, state })}`);
+    const found = await fetch_json(`/synod/jobs?${new URLSearchParams({ find, state })}`);
     const total = Object.values(found.states).reduce((sum, count) => sum + count, 0);
     const states = Object.entries(found.states).map(([word, count]) => /** @type {[string, string]} */ ([word, `${word} ${count}`]));
-    const [shown, pages] = paged(place, state ? found.jobs : await running_first(found, find));
-    const fit = state ? (found.states[state] ?? 0) : total;
-    const cut = fit > found.jobs.length ? quiet(`These are ${state ? "" : "those that run and "}the latest of ${fit.toLocaleString()}. The search finds the others.`) : "";
+    const [shown, pages] = paginate(route, state ? found.jobs : await running_first(found, find));
+    const matching = state ? (found.states[state] ?? 0) : total;
+    const cut = matching > found.jobs.length ? quiet(`Showing ${state ? "" : "running jobs and "}the latest of ${matching.toLocaleString()}. Use the search to find others.`) : "";
     const queues = found.queues.map(({ queue, share }) => [queue, `${(share * 100).toFixed(1)} %`]);
-    const heads = ["Job", "State", "Tasks", "Queue", "Submitted", "Why it waits"];
+    const heads = ["Job", "State", "Tasks", "Queue", "Submitted", "Why it is pending"];
     return [
-      title("Jobs", counted(total, "job")),
-      search(place, "A part of the name", choice(place, "state", [["", "All"], ...states])),
-      find || state ? "" : make("div.halves", charts(place, [["Tasks", "max by (state) (synod_job_tasks)", "count"]]), machines(found)),
-      section("", table(heads, shown.map(row), find || state ? "No job fits." : "There are no jobs."), pages, cut),
-      section("Queues", table(["Queue", "Share of the cluster"], queues, "No queue has anything.")),
+      title("Jobs", plural(total, "job")),
+      search(route, "Search by name", choice(route, "state", [["", "All"], ...states])),
+      find || state ? "" : make("div.halves", charts(route, [["Tasks", "max by (state) (synod_job_tasks)", "count"]]), machines(found)),
+      section("", table(heads, shown.map(row), find || state ? "No matching jobs." : "There are no jobs."), pages, cut),
+      section("Queues", table(["Queue", "Share of the cluster"], queues, "All queues are empty.")),
     ];
   },
 };

@@ -1,26 +1,26 @@
 // @ts-check
-// The keyspace in pages: what begins with some words, and one key with its earlier values.
+// The keyspace by prefix, and the detail page of a key.
 
-import { ask, base64_of, bytes_of, keys_below, text_of } from "./ask.js";
-import { A_PAGE, counted, facts, link_to, listed, make, search, section, size, table, title } from "./base.js";
+import { base64_of, bytes_of, fetch_json, keys_with_prefix, text_of } from "./api.js";
+import { PAGE_SIZE, comma_list, definitions, link_to, make, plural, search, section, size, table, title } from "./base.js";
 
-/** @typedef {import("./ask.js").Pair} Pair */
+/** @typedef {import("./api.js").Pair} Pair */
 
 const EARLIER_MAX = 10;
 /** Characters of an earlier value that are shown. */
 const EARLIER_CHARS = 300;
 const PREFIXES_MAX = 30;
-/** Each prefix takes a request that counts all keys behind it, so they are not looked for among more keys. */
+/** Prefixes are listed only up to this many keys, since each one costs a request that counts the remaining keys. */
 const PREFIXES_AMONG = 100_000;
 
 /**
  * The link to the next keys, if there are more.
- * @param {import("./base.js").Place} place
- * @param {import("./ask.js").Found} found
+ * @param {import("./base.js").Route} route
+ * @param {import("./api.js").Found} found
  */
-export function next_keys(place, { more, kvs = [] }) {
-  const asked = { ...Object.fromEntries(place.asked), from: kvs.at(-1)?.key ?? "" };
-  return more ? make("p", link_to(place.page, place.thing, "Next", asked)) : "";
+export function next_keys(route, { more, kvs = [] }) {
+  const params = { ...Object.fromEntries(route.params), from: kvs.at(-1)?.key ?? "" };
+  return more ? make("p", link_to(route.page, route.subject, "Next", params)) : "";
 }
 
 /**
@@ -28,9 +28,9 @@ export function next_keys(place, { more, kvs = [] }) {
  * @param {number} revision 0: the newest
  * @returns {Promise<Pair | undefined>}
  */
-const pair_at = async (key, revision) => (await ask("/v3/kv/range", { key, revision, serializable: true })).kvs?.[0];
+const pair_at = async (key, revision) => (await fetch_json("/v3/kv/range", { key, revision, serializable: true })).kvs?.[0];
 
-/** The versions before this one, as far as they are not compacted. @param {Pair} pair */
+/** Returns the earlier versions that are not compacted. @param {Pair} pair */
 async function earlier(pair) {
   const all = [];
   for (let last = pair; all.length < EARLIER_MAX && Number(last.version) > 1; ) {
@@ -41,20 +41,20 @@ async function earlier(pair) {
   return all;
 }
 
-/** @param {import("./base.js").Place} place */
-async function one_key({ thing, asked }) {
-  const pair = await pair_at(asked.get("bytes") ?? base64_of(thing), 0);
-  if (!pair) return [title(thing, "There is no such key.")];
-  const about = facts([
-    ["Key", thing],
-    ["Version", `${pair.version}, of revision ${pair.mod_revision}`],
-    ["Made at", `revision ${pair.create_revision}`],
+/** @param {import("./base.js").Route} route */
+async function one_key({ subject, params }) {
+  const pair = await pair_at(params.get("bytes") ?? base64_of(subject), 0);
+  if (!pair) return [title(subject, "There is no such key.")];
+  const about = definitions([
+    ["Key", subject],
+    ["Version", `${pair.version}, at revision ${pair.mod_revision}`],
+    ["Created at", `revision ${pair.create_revision}`],
     ["Lease", Number(pair.lease) ? BigInt(pair.lease ?? 0).toString(16) : ""],
   ]);
   const rows = (await earlier(pair)).map((one) => [one.version ?? "", one.mod_revision ?? "", text_of(one.value).slice(0, EARLIER_CHARS)]);
   const none = pair.version === "1" ? "It was written once." : "They are compacted.";
   return [
-    title(thing, size(bytes_of(pair.value).length)),
+    title(subject, size(bytes_of(pair.value).length)),
     make("div.halves", section("Value", make("pre", text_of(pair.value))), section("", about)),
     section("Earlier values", table(["Version", "Revision", "Value"], rows, none)),
   ];
@@ -63,7 +63,7 @@ async function one_key({ thing, asked }) {
 /**
  * The longer prefixes that end with a slash, with how many keys each has.
  * @param {string} prefix
- * @param {import("./ask.js").Found} page the first one
+ * @param {import("./api.js").Found} page the first one
  */
 async function prefixes(prefix, page) {
   const skipped = atob(base64_of(prefix)).length;
@@ -74,34 +74,34 @@ async function prefixes(prefix, page) {
     const first = names[at];
     if (first === undefined) break;
     const longer = first.slice(0, first.indexOf("/", skipped) + 1);
-    const behind = await keys_below(prefix, btoa(`${longer}\xff`), { limit: A_PAGE, keys_only: true });
+    const behind = await keys_with_prefix(prefix, btoa(`${longer}\xff`), { limit: PAGE_SIZE, keys_only: true });
     const [find, count] = [text_of(btoa(longer)), Number(page.count) - at - Number(behind.count ?? 0)];
     all.push(make("span", link_to("keys", "", find, { find }), ` (${count.toLocaleString()})`));
     page = behind;
   }
-  return all.length ? section("Prefixes", make("p", listed([...all, ...(page.kvs?.length ? ["and other keys"] : [])]))) : "";
+  return all.length ? section("Prefixes", make("p", comma_list([...all, ...(page.kvs?.length ? ["and other keys"] : [])]))) : "";
 }
 
 /** @type {import("./base.js").Page} */
 export const keys = {
   title: "Keys",
   every_ms: 0,
-  async show(place) {
-    if (place.thing) return one_key(place);
-    const [find, from] = [place.asked.get("find") ?? "", place.asked.get("from")];
-    // Whoever may read only some keys needs the field to get to them.
-    const found = await keys_below(find, from, { limit: A_PAGE, keys_only: true }).catch((/** @type {Error} */ error) => error);
-    const field = search(place, "What the keys begin with");
+  async show(route) {
+    if (route.subject) return one_key(route);
+    const [find, from] = [route.params.get("find") ?? "", route.params.get("from")];
+    // Keep the search field on errors: a user may have access to some prefixes only.
+    const found = await keys_with_prefix(find, from, { limit: PAGE_SIZE, keys_only: true }).catch((/** @type {Error} */ error) => error);
+    const field = search(route, "Key prefix");
     if (found instanceof Error) return [title("Keys", found.message), field];
     const rows = (found.kvs ?? []).map(({ key, version = "", mod_revision = "" }) => {
       const text = text_of(key);
       return [link_to("keys", text, text, { bytes: base64_of(text) === key ? "" : key }), version, mod_revision];
     });
     return [
-      title("Keys", counted(Number(found.count ?? 0), "key") + (from ? " from here on" : "")),
+      title("Keys", plural(Number(found.count ?? 0), "key") + (from ? " from here on" : "")),
       field,
       found.more && !from && Number(found.count) <= PREFIXES_AMONG ? await prefixes(find, found) : "",
-      section("", table(["Key", "Version", "Revision"], rows, "No key begins so."), next_keys(place, found)),
+      section("", table(["Key", "Version", "Revision"], rows, "No keys with this prefix."), next_keys(route, found)),
     ];
   },
 };

@@ -1,11 +1,11 @@
 // @ts-check
-// Well or not, why, and what to do; and the last hour at one glance.
+// The cluster overview: health, remedies and recent history.
 
 import { firing_line } from "./alerts.js";
-import { address, brief, clock, counted, dated, duration, make, make_with, quiet, section, sentence, warn } from "./base.js";
-import { diagnosis, incident_item, past, story } from "./diagnosis.js";
-import { charts, drawn, lanes } from "./graph.js";
-import { askers, graphs_of, nodes_table } from "./nodes.js";
+import { abbreviate, address, duration, format_time, make, make_with, plural, quiet, section, sentence, timed_list, warn } from "./base.js";
+import { diagnosis, history_list, incident_item, past } from "./diagnosis.js";
+import { charts, lanes, svg } from "./graph.js";
+import { graphs_of, nodes_table, top_clients } from "./nodes.js";
 
 /**
  * @typedef {import("./diagnosis.js").Member} Member
@@ -23,49 +23,49 @@ const SHOWN = 5;
  * @param {Incident[]} incidents
  */
 function map(nodes, incidents) {
-  const sick = (/** @type {string[]} */ ...names) =>
+  const faulty = (/** @type {string[]} */ ...names) =>
     incidents.some(({ node }) => names.includes(node)) ? " sick" : "";
-  const picture = drawn("svg", { viewBox: `-140 -110 280 ${nodes.length === 3 ? 185 : 220}`, class: "map", "aria-hidden": "true" });
-  const place = nodes.map((_, i) => {
+  const chart = svg("svg", { viewBox: `-140 -110 280 ${nodes.length === 3 ? 185 : 220}`, class: "map", "aria-hidden": "true" });
+  const positions = nodes.map((_, i) => {
     const angle = (2 * Math.PI * i) / nodes.length - Math.PI / 2;
     const far = nodes.length > 1 ? 75 : 0;
     return { x: 1.4 * far * Math.cos(angle), y: far * Math.sin(angle) };
   });
   nodes.forEach((a, i) =>
     nodes.slice(i + 1).forEach((b, k) => {
-      const [from, to] = [place[i], place[i + 1 + k]];
+      const [from, to] = [positions[i], positions[i + 1 + k]];
       if (!from || !to) return;
-      const hears = (/** @type {Member} */ one, /** @type {Member} */ other) => {
+      const peer_links = (/** @type {Member} */ one, /** @type {Member} */ other) => {
         const peer = one.signals?.peers.find((p) => p.id === other.id);
         return !peer || (peer.connected && !peer.suspected);
       };
-      const good = a.signals && b.signals && hears(a, b) && hears(b, a);
+      const good = a.signals && b.signals && peer_links(a, b) && peer_links(b, a);
       const ends = { x1: from.x, y1: from.y, x2: to.x, y2: to.y };
-      const kind = (good ? "link" : "link cut") + sick(`${a.name}-${b.name}`, `${b.name}-${a.name}`);
-      picture.append(drawn("line", { ...ends, class: kind }));
+      const kind = (good ? "link" : "link cut") + faulty(`${a.name}-${b.name}`, `${b.name}-${a.name}`);
+      chart.append(svg("line", { ...ends, class: kind }));
     }),
   );
   nodes.forEach((node, i) => {
-    const { x, y } = place[i] ?? { x: 0, y: 0 };
+    const { x, y } = positions[i] ?? { x: 0, y: 0 };
     const leads = node.signals?.leader === node.id;
-    const kind = (node.signals ? (leads ? "node leads" : "node") : "node off") + sick(node.name);
+    const kind = (node.signals ? (leads ? "node leads" : "node") : "node off") + faulty(node.name);
     const name = node.name.length > 6 ? `${node.name.slice(0, 5)}…` : node.name;
     const mark = node.signals ? (leads ? "★ " : "") : "✕ ";
-    picture.append(drawn("circle", { cx: x, cy: y, r: 30, class: kind }), drawn("text", { x, y: y + 5 }, mark + name));
+    chart.append(svg("circle", { cx: x, cy: y, r: 30, class: kind }), svg("text", { x, y: y + 5 }, mark + name));
   });
-  return picture;
+  return chart;
 }
 
 /**
  * Incidents and changes over the time of the graphs.
- * @param {import("./base.js").Place} place
+ * @param {import("./base.js").Route} route
  */
-function lately(place) {
-  const [to_ms, all] = [place.at ?? Date.now(), past(place)];
-  const from_ms = to_ms - place.range_s * 1000;
+function recent_history(route) {
+  const [to_ms, all] = [route.at ?? Date.now(), past(route)];
+  const from_ms = to_ms - route.range_s * 1000;
   const incidents = all.incidents.filter(({ until_ms }) => (until_ms ?? to_ms) >= from_ms);
   const changes = all.changes.filter(({ at_ms }) => at_ms >= from_ms);
-  /** A lane for each cause, so that one that lasts does not hide the others. @type {Map<string, Span[]>} */
+  /** One lane per cause, so that a long incident does not hide the others. @type {Map<string, Span[]>} */
   const wrong = new Map(incidents.length ? [] : [["incidents", []]]);
   for (const { cause, what, ...one } of incidents) {
     const lasted = { from_ms: one.from_ms, until_ms: one.until_ms ?? to_ms, kind: "bad", words: what, href: address("incidents", "", { find: what }) };
@@ -73,11 +73,11 @@ function lately(place) {
   }
   /** @type {Span[]} */
   const made = changes.map(({ at_ms, what }) => ({ from_ms: at_ms, until_ms: at_ms, kind: "made", words: what }));
-  const span = place.range_s === 3600 ? "hour" : duration(place.range_s * 1000);
-  const sum = all.unknown || `${counted(incidents.length, "incident")}, ${counted(changes.length, "change")}`;
+  const span = route.range_s === 3600 ? "hour" : duration(route.range_s * 1000);
+  const sum = all.unknown || `${plural(incidents.length, "incident")}, ${plural(changes.length, "change")}`;
   return {
-    picture: section(`The ${place.at === null ? `last ${span}` : `${span} before`}: ${sum}`, lanes(place, [...wrong, ["changes", made]])),
-    words: section("What happened", story(incidents, changes, "Nothing went wrong, and nothing was changed.")),
+    chart: section(`The ${route.at === null ? `last ${span}` : `${span} before`}: ${sum}`, lanes(route, [...wrong, ["changes", made]])),
+    words: section("Recent events", history_list(incidents, changes, "No incidents or changes.")),
   };
 }
 
@@ -90,7 +90,7 @@ function lately(place) {
 function first_of(all, noun, item) {
   if (!all.length) return "";
   const list = (/** @type {T[]} */ some) => make(`ol.list.${noun}s`, ...some.map(item));
-  const rest = all.length > SHOWN ? make("p.quiet", `And ${counted(all.length - SHOWN, `more ${noun}`)}: `, make("code", "synod explain"), " lists all.") : "";
+  const rest = all.length > SHOWN ? make("p.quiet", `And ${plural(all.length - SHOWN, `more ${noun}`)}: `, make("code", "synod explain"), " lists all.") : "";
   return section("", list(all.slice(0, SHOWN)), rest);
 }
 
@@ -109,30 +109,30 @@ export const now = {
   title: "Now",
   every_ms: 1000,
   past: true,
-  async show(place) {
-    const { summary, incidents, warnings, nodes, unusual = [], events = [] } = await diagnosis(place);
-    const firing = firing_line(place);
+  async show(route) {
+    const { summary, incidents, warnings, nodes, unusual = [], events = [] } = await diagnosis(route);
+    const firing = firing_line(route);
     // The diagnosis knows only this node's alerts, as of a few seconds ago.
     const is_contradicted = summary.startsWith("All is well") && Boolean(firing);
-    const is_well = summary.startsWith("All is well") && !is_contradicted;
-    const sign = incidents.length ? make("span.bad", "✕ ") : is_well ? make("span.good", "✓ ") : make("span.warn", "! ");
+    const is_healthy = summary.startsWith("All is well") && !is_contradicted;
+    const sign = incidents.length ? make("span.bad", "✕ ") : is_healthy ? make("span.good", "✓ ") : make("span.warn", "! ");
     // The sentence ends with how many nodes answer.
     const [, verdict = summary, count = ""] = /^(.*?)(?: \(|: )(\d+ of \d+ nodes answer, .*?)\)?\.$/s.exec(summary) ?? [];
-    const headline = make_with("h1", { "aria-live": "polite" }, sign, is_contradicted ? "No fault is known" : brief(verdict));
-    const more = incidents.length > 1 ? `${counted(incidents.length - 1, "more incident")}; ` : "";
-    const { picture, words } = lately(place);
+    const headline = make_with("h1", { "aria-live": "polite" }, sign, is_contradicted ? "No fault is known" : abbreviate(verdict));
+    const more = incidents.length > 1 ? `${plural(incidents.length - 1, "more incident")}; ` : "";
+    const { chart, words } = recent_history(route);
     const wrong = [
       first_of(each_cause_first(incidents), "incident", incident_item),
-      first_of(warnings, "warning", ({ what, remedy }) => make("li", make("strong", warn(brief(what))), make("div", sentence(remedy)))),
+      first_of(warnings, "warning", ({ what, remedy }) => make("li", make("strong", warn(abbreviate(what))), make("div", sentence(remedy)))),
     ];
-    const hour = [picture, charts(place, graphs_of("").slice(0, 4))];
+    const hour = [chart, charts(route, graphs_of("").slice(0, 4))];
     return [
       make(incidents.length ? "section.verdict.ill" : "section.verdict", make("div", headline, quiet(more + count), firing), map(nodes, incidents)),
       ...(wrong.some(Boolean) ? [make("div.halves.own", make("div.stack", ...wrong), make("div.stack", ...hour))] : hour),
       unusual.length ? section("Unusual, without harm to clients", ...unusual.map((figure) => make("p", sentence(figure)))) : "",
       section("Nodes", nodes_table(nodes)),
-      make("div.halves", words, askers(nodes)),
-      events.length ? section("Decided then", dated(events.map(([ms, text]) => [clock(ms), text]), "")) : "",
+      make("div.halves", words, top_clients(nodes)),
+      events.length ? section("Decisions at that time", timed_list(events.map(([ms, text]) => [format_time(ms), text]), "")) : "",
     ];
   },
 };

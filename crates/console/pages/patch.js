@@ -1,5 +1,5 @@
 // @ts-check
-// Makes what is on the screen like a new page, and touches only what differs: focus, selection and scrolling stay.
+// Updates the DOM to match a new tree. Only differences are touched, which preserves focus, selection and scrolling.
 
 /**
  * @param {Element} shown

@@ -1,8 +1,8 @@
 // @ts-check
 // PromQL, as a graph and as a table.
 
-import { why_of } from "./ask.js";
-import { bad, counted, link_to, make, paged, quiet, search, section, table, title } from "./base.js";
+import { error_message } from "./api.js";
+import { bad, link_to, make, paginate, plural, quiet, search, section, table, title } from "./base.js";
 import { LINES, plot, series, short } from "./graph.js";
 
 /** @typedef {import("./graph.js").Line} Line */
@@ -25,7 +25,7 @@ function by_peak(lines) {
 }
 
 /**
- * The labels that do not tell several lines apart.
+ * Returns the labels that all lines share.
  * @param {Line[]} lines
  */
 function shared(lines) {
@@ -38,28 +38,28 @@ export const query = {
   title: "Query",
   every_ms: 0,
   past: true,
-  async show(place) {
-    const [promql, field] = [place.asked.get("find"), search(place, "PromQL", make("button", "Draw"))];
+  async show(route) {
+    const [promql, field] = [route.params.get("find"), search(route, "PromQL", make("button", "Run"))];
     if (!promql) {
       const examples = EXAMPLES.map((find) => make("li", link_to("query", "", find, { find })));
       return [title("Query", "The series of all nodes"), field, section("For example", make("ul.list", ...examples))];
     }
-    const found = await series(promql, place).catch(why_of);
+    const found = await series(promql, route).catch(error_message);
     if (typeof found === "string") return [title("Query", bad(found)), field];
     const same = shared(found.lines);
     const lines = (found.lines.length > LINES ? by_peak(found.lines) : found.lines).map(({ metric, points }) => {
       return { metric: Object.fromEntries(Object.entries(metric).filter(([key]) => !Object.hasOwn(same, key))), points };
     });
-    const of_all = Object.keys(same).length ? quiet(`All are of ${name_of(same)}`) : "";
+    const of_all = Object.keys(same).length ? quiet(`Common labels: ${name_of(same)}`) : "";
     const rows = lines.map(({ metric, points }, i) => {
       return [make("span", make(i < LINES ? `span.mark.c${i % 8}` : "span.mark"), name_of(metric)), short(points.at(-1)?.[1] ?? NaN)];
     });
-    const [shown, pages] = paged(place, rows);
+    const [shown, pages] = paginate(route, rows);
     return [
-      title("Query", counted(rows.length, "line") + (rows.length > LINES ? `, of which the ${LINES} with the highest peaks are drawn` : "")),
+      title("Query", plural(rows.length, "line") + (rows.length > LINES ? `, of which the ${LINES} with the highest peaks are drawn` : "")),
       field,
       make("section.tall", plot({ ...found, lines }, short, name_of)),
-      section("", of_all, table(["Series", "Last value"], shown, "There are no values in this time."), pages),
+      section("", of_all, table(["Series", "Last value"], shown, "No data in this time range."), pages),
     ];
   },
 };

@@ -1,12 +1,12 @@
 // @ts-check
 // The requests, errors, latency, CPU and memory of a service's instances.
 
-import { aside, ask } from "./ask.js";
-import { bad, brief, counted, link_to, make, paged, quiet, section, size, table, warn } from "./base.js";
-import { UNITS, charts, drawn } from "./graph.js";
+import { cached, fetch_json } from "./api.js";
+import { abbreviate, bad, link_to, make, paginate, plural, quiet, section, size, table, warn } from "./base.js";
+import { UNITS, charts, svg } from "./graph.js";
 
 /**
- * @typedef {import("./base.js").Place} Place
+ * @typedef {import("./base.js").Route} Route
  * @typedef {keyof ReturnType<typeof queries>} Column
  * `slower`: how many times the median latency of its siblings it takes, if that stands out.
  * @typedef {{task: string, slower?: number} & Partial<Record<Column, number>>} Row
@@ -48,7 +48,7 @@ async function load_rows(service) {
   const rows = new Map();
   const load = async (/** @type {[string, string]} */ [column, query]) => {
     /** @type {{metric: {task?: string}, value: [number, string]}[]} */
-    const found = (await ask(`/api/v1/query?${new URLSearchParams({ query })}`)).data.result;
+    const found = (await fetch_json(`/api/v1/query?${new URLSearchParams({ query })}`)).data.result;
     for (const { metric: { task = "" }, value } of found) {
       if (Number.isFinite(Number(value[1]))) rows.set(task, { ...rows.get(task), task, [column]: Number(value[1]) });
     }
@@ -74,8 +74,8 @@ function mark_slow(rows) {
  * @param {number} share of the bar that is filled
  */
 function meter(text, share) {
-  const filled = drawn("rect", { width: `${Math.min(100, Math.max(1, 100 * share)).toFixed(0)}%`, height: "100%" });
-  return make("span.meter", text, drawn("svg", { "aria-hidden": "true" }, filled));
+  const filled = svg("rect", { width: `${Math.min(100, Math.max(1, 100 * share)).toFixed(0)}%`, height: "100%" });
+  return make("span.meter", text, svg("svg", { "aria-hidden": "true" }, filled));
 }
 
 /**
@@ -85,7 +85,7 @@ function meter(text, share) {
  */
 function cells(service, { task, slower, requests, errors, p50, p99, cpu, memory, limit }, slowest) {
   const shown = (/** @type {number | undefined} */ value, /** @type {(value: number) => string} */ unit) => (value === undefined ? "" : unit(value));
-  const link = task ? link_to("services", service, brief(task), { instance: task }) : bad(NO_INSTANCE);
+  const link = task ? link_to("services", service, abbreviate(task), { instance: task }) : bad(NO_INSTANCE);
   // On a narrow screen the line may break only around "of".
   const used = [memory, limit].map((bytes) => shown(bytes, size).replace(" ", "\u00a0")).join(" of ");
   return [
@@ -101,42 +101,42 @@ function cells(service, { task, slower, requests, errors, p50, p99, cpu, memory,
 
 /**
  * The table of a service's instances, and a few words for its title if some are slow.
- * @param {Place} place
+ * @param {Route} route
  * @param {string[]} registered the names of its instances
  * @returns {[import("./base.js").Part, import("./base.js").Part]}
  */
-export function usage_table(place, registered) {
-  const { value, why } = aside(`usage ${place.thing}`, TABLE_EVERY_MS, () => load_rows(place.thing));
+export function usage_table(route, registered) {
+  const { value, why } = cached(`usage ${route.subject}`, TABLE_EVERY_MS, () => load_rows(route.subject));
   const heading = `The last ${WINDOW_S} seconds`;
   if (!value) return [section(heading, quiet(why ?? "…")), ""];
   // Rates outlast an instance by the length of the window.
   const rows = value.filter(({ task, memory }) => !task || memory !== undefined || registered.includes(task));
   rows.sort((a, b) => (b.slower ?? 0) - (a.slower ?? 0) || a.task.localeCompare(b.task, "en", { numeric: true }));
   const slowest = Math.max(...rows.map(({ p50 = 0 }) => p50));
-  const [visible, pages] = paged(place, rows);
+  const [visible, pages] = paginate(route, rows);
   const heads = ["Instance", "Requests/s", "Errors", "p50", "p99", "CPU", "Memory"];
-  const all = table(heads, visible.map((row) => cells(place.thing, row, slowest)), "Nothing is recorded yet.");
+  const all = table(heads, visible.map((row) => cells(route.subject, row, slowest)), "Nothing is recorded yet.");
   const hint = rows.length && rows.every(({ requests }) => requests === undefined) ? quiet("No balancer reports requests for this service.") : "";
   const slow = rows.filter(({ slower }) => slower).length;
-  return [section(heading, make("div.usage", all), hint, pages), slow ? bad(counted(slow, "slow instance")) : ""];
+  return [section(heading, make("div.usage", all), hint, pages), slow ? bad(plural(slow, "slow instance")) : ""];
 }
 
 /**
  * Graphs with a line for each instance.
- * @param {Place} place
+ * @param {Route} route
  * @param {string} instance empty: all
  */
-export function usage_charts(place, instance) {
-  const matchers = `service=${JSON.stringify(place.thing)}${instance && `,task=${JSON.stringify(instance)}`}`;
+export function usage_charts(route, instance) {
+  const matchers = `service=${JSON.stringify(route.subject)}${instance && `,task=${JSON.stringify(instance)}`}`;
   const { requests, errors, p50, p99, cpu, memory } = queries(matchers, "$w");
   /** @type {[string, string, import("./graph.js").Unit][]} */
   const wanted = [
-    ["Requests a second", requests, "count"],
+    ["Requests per second", requests, "count"],
     ["Median latency", p50, "seconds"],
     ["Latency, 99th percentile", p99, "seconds"],
     ["Errors", errors, "part"],
     ["CPU, in cores", cpu, "count"],
     ["Memory", memory, "bytes"],
   ];
-  return make("div.thirds", charts(place, wanted, ({ task }) => task ?? NO_INSTANCE));
+  return make("div.thirds", charts(route, wanted, ({ task }) => task ?? NO_INSTANCE));
 }

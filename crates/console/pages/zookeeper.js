@@ -1,8 +1,8 @@
 // @ts-check
 // ZooKeeper's tree, a node at a time, and the clients at each member.
 
-import { ask } from "./ask.js";
-import { bad, clock, facts, link_to, make, quiet, section, table, title } from "./base.js";
+import { fetch_json } from "./api.js";
+import { bad, definitions, format_time, link_to, make, quiet, section, table, title } from "./base.js";
 
 /**
  * `data`, `names` and `acl` are missing where the ACL hides them.
@@ -13,8 +13,8 @@ import { bad, clock, facts, link_to, make, quiet, section, table, title } from "
  *   expired: [string, number][], not_built: [string, string][], unknown: string[]}} Clients
  */
 
-/** The path, each of whose parts leads there. @param {string} path */
-function way(path) {
+/** The path as breadcrumbs. @param {string} path */
+function breadcrumbs(path) {
   const names = path.split("/").filter(Boolean);
   const parts = names.flatMap((name, i) => [i ? "/" : "", link_to("zookeeper", `/${names.slice(0, i + 1).join("/")}`, name)]);
   return make("h2", "Path ", link_to("zookeeper", "/", "/"), ...parts);
@@ -22,11 +22,11 @@ function way(path) {
 
 /** @param {Znode} node */
 function about(node) {
-  const all = facts([
-    ["Made", node.created_ms ? clock(node.created_ms) : "with the tree"],
-    ["Changed", `${node.changed_ms ? clock(node.changed_ms) : "never"}: version ${node.version}, zxid 0x${node.mzxid.toString(16)}`],
-    ["Ends", node.owner ? `with the session 0x${node.owner}` : "when it is deleted"],
-    ["ACL", node.acl?.join(", ") ?? "it hides the node's data and children from you"],
+  const all = definitions([
+    ["Created", node.created_ms ? format_time(node.created_ms) : "with the tree"],
+    ["Changed", `${node.changed_ms ? format_time(node.changed_ms) : "never"}: version ${node.version}, zxid 0x${node.mzxid.toString(16)}`],
+    ["Type", node.owner ? `ephemeral, owned by session 0x${node.owner}` : "persistent"],
+    ["ACL", node.acl?.join(", ") ?? "you may not read this node's data and children"],
     ["Data", `${node.bytes} bytes`],
   ]);
   return section("This node", make("div.stack", all, node.data ? make("pre", node.data) : ""));
@@ -41,42 +41,42 @@ function children(node) {
   return section(`Children: ${node.children}`, rows.length ? make("ul.list.scrolls", ...rows) : quiet(none), ...more);
 }
 
-/** What went wrong at a member in the last minute. @param {Clients} of */
-function troubles(of) {
+/** A member's client problems in the last minute. @param {Clients} of */
+function problems(of) {
   const all = [
     ...(of.no_session ? [`clients get no session: ${of.no_session}`] : []),
     ...of.expired.map(([client, count]) => `${client} lost ${count === 1 ? "a session" : `${count} sessions`}`),
-    ...of.not_built.map(([client, what]) => `${client} asks for what is not built: ${what}`),
-    ...of.unknown.map((client) => `${client} shows no certificate of a user`),
+    ...of.not_built.map(([client, what]) => `${client} requests an unsupported feature: ${what}`),
+    ...of.unknown.map((client) => `${client} presents no user certificate`),
   ];
-  return all.length ? bad(all.join("; ")) : "nothing";
+  return all.length ? bad(all.join("; ")) : "none";
 }
 
-/** Whoever may read the tree need not be allowed to see the members. */
+/** A user who may read the tree may lack permission to see the members. */
 async function members() {
   /** @type {{nodes: {name: string, signals?: {zookeeper?: Clients}}[]} | null} */
-  const found = await ask("/synod/diagnosis").catch(() => null);
+  const found = await fetch_json("/synod/diagnosis").catch(() => null);
   if (!found) return [];
   const rows = found.nodes.flatMap(({ name, signals }) => {
     const of = signals?.zookeeper;
-    return of?.listens ? [[link_to("nodes", name), String(of.sessions), String(of.watches), troubles(of)]] : [];
+    return of?.listens ? [[link_to("nodes", name), String(of.sessions), String(of.watches), problems(of)]] : [];
   });
-  const nobody = "No member listens for ZooKeeper's clients: the setting listen-zookeeper-urls does that.";
-  return [section("Clients", table(["Member", "Sessions", "Watches", "Trouble in the last minute"], rows, nobody))];
+  const nobody = "No member listens for ZooKeeper clients. Set listen-zookeeper-urls to enable it.";
+  return [section("Clients", table(["Member", "Sessions", "Watches", "Problems in the last minute"], rows, nobody))];
 }
 
 /** @type {import("./base.js").Page} */
 export const zookeeper = {
   title: "ZooKeeper",
   every_ms: 2000,
-  async show({ thing }) {
-    const path = thing || "/";
+  async show({ subject }) {
+    const path = subject || "/";
     /** @type {Promise<Znode | Error>} */
-    const asked = ask(`/synod/zookeeper?path=${encodeURIComponent(path)}`).catch((error) => error);
-    const [clients, node] = await Promise.all([members(), asked]);
+    const request = fetch_json(`/synod/zookeeper?path=${encodeURIComponent(path)}`).catch((error) => error);
+    const [clients, node] = await Promise.all([members(), request]);
     if (node instanceof Error && !node.message.endsWith("404)")) throw node;
-    const missing = path === "/" ? "The first client makes the tree." : "There is no such node.";
+    const missing = path === "/" ? "The tree is created when the first client connects." : "There is no such node.";
     const shown = node instanceof Error ? quiet(missing) : make("div.halves", children(node), about(node));
-    return [title("ZooKeeper", ""), way(path), shown, ...clients];
+    return [title("ZooKeeper", ""), breadcrumbs(path), shown, ...clients];
   },
 };

@@ -94,7 +94,7 @@ pub fn query_param(request: &Request, name: &str) -> Option<String> {
 }
 
 fn member_unreachable() -> Response<Body> {
-    error_response(StatusCode::NOT_FOUND, "that member does not answer here")
+    error_response(StatusCode::NOT_FOUND, "that member is unreachable from this node")
 }
 
 fn error_response(status: StatusCode, reason: &str) -> Response<Body> {

@@ -12,7 +12,7 @@ macro_rules! files {
 }
 
 const FILES: &[(&str, &[u8])] = files! {
-    "actions.js" "alerts.js" "ask.js" "base.js" "cells.js" "console.css" "console.js"
+    "actions.js" "alerts.js" "api.js" "base.js" "cells.js" "console.css" "console.js"
     "diagnosis.js" "graph.js" "incidents.js" "index.html" "job.js" "jobs.js" "keys.js" "nodes.js"
     "now.js" "objects.js" "patch.js" "query.js" "services.js" "sessions.js" "usage.js"
     "zookeeper.js"
@@ -119,8 +119,8 @@ mod tests {
 
     #[test]
     fn every_file_is_served() {
-        let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/pages"));
-        for file in folder.expect("the folder").flatten() {
+        let dir = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/pages"));
+        for file in dir.expect("the pages directory").flatten() {
             let path = format!("/console/{}", file.file_name().display());
             assert_eq!(super::static_file(&path).status(), 200, "{path}");
         }

@@ -72,9 +72,10 @@ pub(crate) fn changed_settings(dir: &Path, now: &BTreeMap<String, String>) -> Ve
     let _ = store(&file, now);
     let describe = |(name, value): (&String, &String)| {
         let before = previous.get(name).filter(|before| *before != value)?;
-        Some(match value.starts_with(CHECKSUM_PREFIX) {
-            true => format!("another {name}"),
-            false => format!("{name} {value} (before: {before})"),
+        Some(if value.starts_with(CHECKSUM_PREFIX) {
+            format!("another {name}")
+        } else {
+            format!("{name} {value} (before: {before})")
         })
     };
     now.iter().filter_map(describe).collect()
@@ -135,7 +136,7 @@ mod tests {
 
     #[test]
     fn changed_settings_are_reported_without_leaking_secrets() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let start = |ms: u64, hook: &str| {
             let all = [("election-ms", json!(ms)), ("monitor-webhooks", json!(hook))];
             changed_settings(

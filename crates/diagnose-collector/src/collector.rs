@@ -41,8 +41,8 @@ pub struct SignalCollector {
 /// Returns whether a connection to this URL is refused.
 async fn is_closed(url: &str) -> bool {
     let address = url.split_once("://").map_or(url, |(_, address)| address);
-    let dialled = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
-    dialled.is_ok_and(|dialled| dialled.is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused))
+    let dialed = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
+    dialed.is_ok_and(|dialed| dialed.is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused))
 }
 
 /// Replaces the member IDs in an event with member names.
@@ -122,17 +122,17 @@ impl SignalCollector {
             .collect();
         if !relays.is_empty() {
             let direct: BTreeMap<String, String> =
-                nodes.iter().map(|node| (node.id.clone(), node.instead.clone())).collect();
+                nodes.iter().map(|node| (node.id.clone(), node.answered_by.clone())).collect();
             let (silent, others) = nodes.into_iter().partition(|n| relays.contains_key(&n.id));
             let relayed = self.poll_all(silent, |node| relays[&node.id].1.clone()).await;
             let relayed = relayed.into_iter().map(|node| {
                 let by =
                     node.signals.as_ref().map_or(String::new(), |_| relays[&node.id].0.clone());
-                let instead = direct.get(&node.id).cloned().unwrap_or_default();
+                let answered_by = direct.get(&node.id).cloned().unwrap_or_default();
                 // Peers hear from this member, so an old shutdown reason no longer applies.
                 let is_recent =
                     |end: &NodeExit| Duration::from_millis(end.ago_ms) <= SHUTDOWN_GRACE;
-                Node { by, instead, ended: node.ended.clone().filter(is_recent), ..node }
+                Node { by, answered_by, ended: node.ended.clone().filter(is_recent), ..node }
             });
             nodes = relayed.chain(others).collect();
             nodes.sort_by(|a, b| a.name.cmp(&b.name));
@@ -144,7 +144,7 @@ impl SignalCollector {
                 last.insert(node.id.clone(), (node.clone(), Instant::now()));
             } else if relays.contains_key(&node.id)
                 && node.starts_ms.is_none()
-                && node.instead.is_empty()
+                && node.answered_by.is_empty()
                 && let Some((before, at)) = last.get(&node.id)
                 && at.elapsed() < SIGNALS_TTL
             {
@@ -165,8 +165,8 @@ impl SignalCollector {
             let Some(peer) = peers.iter().find(|peer| peer.id == node.id) else { continue };
             // A stopping node also has only its peer port open, since it closes the ports in
             // reverse order.
-            let stops = node.ended.is_some() && !peer.mute;
-            if !peer.refused && !peer.another && !stops && is_closed(&node.url).await {
+            let stops = node.ended.is_some() && !peer.unresponsive;
+            if !peer.refused && !peer.wrong_member && !stops && is_closed(&node.url).await {
                 starts.push(node.id.clone());
             }
         }
@@ -222,10 +222,10 @@ impl SignalCollector {
         let response = (self.fetch)(url).await;
         let signals = response.and_then(|a| serde_json::from_slice::<Signals>(&a).ok());
         // After a disk loss, a different member responds at the same address.
-        let instead =
+        let answered_by =
             signals.as_ref().map(|reported| reported.id.clone()).filter(|id| *id != node.id);
-        let instead = instead.unwrap_or_default();
-        let signals = signals.filter(|_| instead.is_empty());
+        let answered_by = answered_by.unwrap_or_default();
+        let signals = signals.filter(|_| answered_by.is_empty());
         // Assume that the member read its clock halfway through the round trip.
         let middle = sent_ms.midpoint(unix_ms(SystemTime::now())) as i64;
         let reported = signals.as_ref().map_or(0, |signals| signals.clock_ms) as i64;
@@ -243,7 +243,7 @@ impl SignalCollector {
             ago_ms: at.elapsed().as_millis() as u64,
         });
         let signals = signals.filter(|_| end.is_none());
-        Node { signals, ahead_ms, ended: end, instead, ..node }
+        Node { signals, ahead_ms, ended: end, answered_by, ..node }
     }
 
     /// Fetches one member's signals. The caller is either a node that cannot reach the member, or

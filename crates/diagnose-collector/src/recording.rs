@@ -102,7 +102,10 @@ impl Recording {
         let (all, free) = synod_kv_runtime::machine::disk(handle.data_dir()).unwrap_or_default();
         let mut bytes = config.record_bytes.min(all / DISK_SHARE_DIVISOR);
         if !dir.exists() && free < bytes * FREE_SPACE_FACTOR {
-            tracing::warn!(free_bytes = free, "nothing is recorded: the disk is too full");
+            tracing::warn!(
+                free_bytes = free,
+                "the flight recorder is disabled: the disk is too full"
+            );
             bytes = 0;
         }
         let published = handle.published();
@@ -121,7 +124,7 @@ impl Recording {
             match std::thread::Builder::new().name("recorder".into()).spawn(write) {
                 Ok(_) => Some(to),
                 Err(e) => {
-                    tracing::warn!(error = %e, "nothing is recorded");
+                    tracing::warn!(error = %e, "cannot start the flight recorder");
                     None
                 }
             }
@@ -203,7 +206,7 @@ impl Recording {
                 tracing::info!(
                     cause = incident.cause.as_str(),
                     node = incident.node,
-                    "an incident is over"
+                    "an incident ended"
                 );
             }
             let events = handle.events_after(since);
@@ -266,8 +269,14 @@ impl Recording {
         let (cause, to) = (incident.cause.as_str(), &to.name);
         match done {
             Ok(Ok(())) => {
-                tracing::warn!(cause, node = to, "handed leadership over, since this node is sick");
-                Some(format!("handed leadership over to {to}, since it is sick: {cause}"))
+                tracing::warn!(
+                    cause,
+                    node = to,
+                    "transferred leadership because this node is unhealthy"
+                );
+                Some(format!(
+                    "transferred leadership to {to} because this node is unhealthy: {cause}"
+                ))
             }
             _ => None,
         }
@@ -355,13 +364,12 @@ impl Recording {
         let diagnosis =
             tokio::task::spawn_blocking(move || synod_diagnose_recorder::find(&dir, at_ms)).await;
         let diagnosis = diagnosis.map_err(|e| e.to_string())?;
-        let diagnosis =
-            diagnosis.map_err(|e| format!("the record of this node cannot be read: {e}"))?;
+        let diagnosis = diagnosis.map_err(|e| format!("cannot read this node's recording: {e}"))?;
         let record = diagnosis.ok_or("this node has no record of that time")?;
         let missing_s = at_ms.saturating_sub(record.at_ms) / 1_000;
         if missing_s > GAP_MAX_S {
             return Err(format!(
-                "this node noted nothing then, and last {missing_s} s before: ask another one"
+                "this node has no record of that time; its last one is {missing_s} s earlier. Try another node"
             ));
         }
         let record: ClusterRecord =
@@ -387,7 +395,7 @@ fn write_loop(
     let mut recorder = match Recorder::open(dir, bytes) {
         Ok(recorder) => recorder,
         Err(e) => {
-            tracing::warn!(file = %dir.display(), error = %e, "nothing is recorded");
+            tracing::warn!(file = %dir.display(), error = %e, "cannot start the flight recorder");
             return;
         }
     };
@@ -395,10 +403,7 @@ fn write_loop(
     if let Some(last) =
         last.and_then(|last| serde_json::from_slice::<ClusterRecord>(&last.bytes).ok())
     {
-        before(match last.end.is_empty() {
-            true => "without a word: it was killed, or lost power".into(),
-            false => last.end,
-        });
+        before(if last.end.is_empty() { "it was killed, or lost power".into() } else { last.end });
     }
     let (mut failed, mut end) = (false, String::new());
     while let Ok(next) = records.recv() {
@@ -419,7 +424,7 @@ fn write_loop(
         if let Err(e) = written
             && !std::mem::replace(&mut failed, true)
         {
-            tracing::warn!(file = %dir.display(), error = %e, "a record was not written");
+            tracing::warn!(file = %dir.display(), error = %e, "cannot write to the flight recorder");
         }
         if let Some(done) = done {
             let _ = done.send(());

@@ -129,7 +129,7 @@ async fn find_deadlocks(handle: MemberHandle, history: Weak<Mutex<SampleHistory>
             let found = found.unwrap_or_default().into_iter().map(|waits| LockWait {
                 who: waits.waiter,
                 lock: waits.lock.map(|name| String::from_utf8_lossy(&name).into_owned()),
-                whom: waits.awaited,
+                awaited: waits.awaited,
             });
             if let Some(history) = history.upgrade() {
                 history.lock().unwrap_or_else(|e| e.into_inner()).deadlock = found.collect();
@@ -274,12 +274,12 @@ impl SignalSampler {
 
     /// Returns the earliest expiry of the client-facing and peer certificates, or 0 if there are
     /// none.
-    fn certificate_ends_s(&self) -> i64 {
+    fn certificate_expiry_s(&self) -> i64 {
         let all = self.config.clients.tls().into_iter().chain(self.handle.tls());
         all.map(|tls| tls.expires()).filter(|end| *end > 0).min().unwrap_or_default()
     }
 
-    fn mistakes(&self) -> ClientErrors {
+    fn client_errors(&self) -> ClientErrors {
         let clients = &self.config.clients;
         let of = |which| {
             clients
@@ -291,13 +291,13 @@ impl SignalSampler {
                 .collect()
         };
         // Every node records this each second, so omit it while it is far below the limit.
-        let greediest =
+        let busiest =
             clients.busiest_address().filter(|(_, open)| open * 2 > clients.max_per_address());
         ClientErrors {
             credentials: of(ClientError::Credentials),
             compacted: of(ClientError::Compacted),
             large_reads: of(ClientError::LargeRead),
-            connections: greediest
+            connections: busiest
                 .map(|(from, open)| (from.to_string(), open, clients.max_per_address())),
         }
     }
@@ -333,8 +333,8 @@ impl SignalSampler {
                 id: format!("{:x}", peer.0),
                 connected: connected.contains(&peer),
                 refused: silent.get(&peer) == Some(&DialFailure::Refused),
-                mute: silent.get(&peer) == Some(&DialFailure::Unresponsive),
-                another: silent.get(&peer) == Some(&DialFailure::WrongMember),
+                unresponsive: silent.get(&peer) == Some(&DialFailure::Unresponsive),
+                wrong_member: silent.get(&peer) == Some(&DialFailure::WrongMember),
                 large_lost: history.large_lost.contains(&format_id(Some(peer))),
                 round_trip_ms: (to.trips_s - from.trips_s) * 1e3 / trips.max(1) as f64,
                 wire_ms: f64::from(to.segments.rtt_us) / 1e3,
@@ -342,7 +342,7 @@ impl SignalSampler {
                 lost: f64::from(retransmitted) / f64::from(sent.max(1)),
                 suspected: hearing.suspected,
                 silence_ms: hearing.silence_ms,
-                returns: handle.is_rejoining(peer),
+                rejoining: handle.is_rejoining(peer),
             }
         });
         peers.collect()
@@ -362,7 +362,7 @@ impl SignalSampler {
             leader: format_id(handle.leader()),
             term: handle.term(),
             votes: !handle.is_learner(),
-            forgot: lost_state(handle),
+            rebuild_reason: lost_state(handle),
             snapshots: snapshots(handle),
             applied: published.applied(),
             revision: published.revision(),
@@ -380,19 +380,19 @@ impl SignalSampler {
             new_settings: self.new_settings.get().cloned().unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").into(),
             up_ms: up.as_millis() as u64,
-            certificate_ends_s: self.certificate_ends_s(),
+            certificate_expiry_s: self.certificate_expiry_s(),
             used_bytes: published.logical_size(),
             old_bytes: published.reclaimable_size(),
             quota_bytes: self.config.quota_bytes,
             requests,
             open,
-            asks: patterns.into_iter().map(to_pattern).collect(),
-            vain: futile.into_iter().map(to_pattern).collect(),
-            deaf: slow_watchers
+            top_requests: patterns.into_iter().map(to_pattern).collect(),
+            futile_requests: futile.into_iter().map(to_pattern).collect(),
+            stalled_watchers: slow_watchers
                 .into_iter()
                 .map(|(from, streams)| (from.to_string(), streams))
                 .collect(),
-            mistakes: self.mistakes(),
+            client_errors: self.client_errors(),
             series: (self.config.series)(),
             election_ms: self.config.election_ms,
             jobs: (self.config.jobs)(),
@@ -418,10 +418,10 @@ impl SignalSampler {
                 last.cpu_time_s.zip(first.cpu_time_s).map(|(to, from)| (to - from) / seconds);
             signals.memory_wait = (last.memory_s - first.memory_s) / seconds;
             signals.late = (last.late_s - first.late_s) / seconds;
-            signals.leases_ended = last.leases_expired.saturating_sub(first.leases_expired);
+            signals.leases_expired = last.leases_expired.saturating_sub(first.leases_expired);
             let gaps = history.samples.iter().zip(history.samples.iter().skip(1));
             let longest = gaps.map(|(one, next)| next.at - one.at).max().unwrap_or_default();
-            signals.stood_ms = longest.saturating_sub(SAMPLE_INTERVAL).as_millis() as u64;
+            signals.stall_ms = longest.saturating_sub(SAMPLE_INTERVAL).as_millis() as u64;
         }
         let change = |(to, at): &(String, Instant)| LeaderChange {
             to: to.clone(),

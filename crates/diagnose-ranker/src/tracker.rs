@@ -165,9 +165,8 @@ impl Tracker {
         let series: Vec<Series<'_>> = series.collect();
         let graph = CallGraph::new(self.calls.keys().map(|(from, to)| (&from[..], &to[..])));
         let mut candidates = rank(&series, &graph, None).candidates;
-        let standing = |one: &Candidate<'_>| match self.origins.contains(one.owner) {
-            true => one.score * INCUMBENT_FACTOR,
-            false => one.score,
+        let standing = |one: &Candidate<'_>| {
+            if self.origins.contains(one.owner) { one.score * INCUMBENT_FACTOR } else { one.score }
         };
         candidates.sort_by(|a, b| standing(b).total_cmp(&standing(a)));
         let harmed = candidates.iter().filter(|one| one.harm.is_some()).map(|one| one.owner);

@@ -183,7 +183,7 @@ impl Recorder {
     pub fn write(&mut self, at_ms: u64, bytes: &[u8]) -> io::Result<()> {
         let body = lz4_flex::compress_prepend_size(bytes);
         if body.len() > RECORD_BYTES_MAX {
-            return Err(io::Error::other(format!("a record has {} bytes", body.len())));
+            return Err(io::Error::other(format!("a record of {} bytes is too large", body.len())));
         }
         if self.end + (HEADER_LEN + body.len()) as u64 > self.size {
             (self.active, self.end) = (1 - self.active, 0);
@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn newest_records_survive_restarts() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let size = 4 << 20;
         for n in 0..100 {
             // Reopen each time, as a new process would.
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn reading_stops_at_a_torn_record() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let mut recorder = Recorder::open(dir.path(), 0).expect("a record");
         (0..3).for_each(|n| recorder.write(n, b"some words").expect("written"));
         let end = recorder.end;

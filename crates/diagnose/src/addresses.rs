@@ -12,13 +12,13 @@ fn evidence(node: &Node, nodes: &[Node]) -> Vec<String> {
         return Vec::new();
     }
     let name = &node.name;
-    let other = nodes.iter().find(|other| other.id == node.instead && other.name != *name);
-    let at_client_url =
-        other.map(|other| format!("{} answers at {}, where {name} should", other.name, node.url));
-    let dialled = reporting(nodes)
-        .filter(|(_, signals)| peer_view(signals, node).is_some_and(|peer| peer.another))
-        .map(|(by, _)| format!("{} finds another member at {name}'s address for peers", by.name));
-    at_client_url.into_iter().chain(dialled).collect()
+    let other = nodes.iter().find(|other| other.id == node.answered_by && other.name != *name);
+    let at_client_url = other
+        .map(|other| format!("{} answers at {}, which is {name}'s address", other.name, node.url));
+    let dialed = reporting(nodes)
+        .filter(|(_, signals)| peer_view(signals, node).is_some_and(|peer| peer.wrong_member))
+        .map(|(by, _)| format!("{} finds another member at {name}'s peer address", by.name));
+    at_client_url.into_iter().chain(dialed).collect()
 }
 
 /// Returns whether another member answers at one of this member's addresses.
@@ -40,10 +40,9 @@ pub(crate) fn incident(nodes: &[Node]) -> Option<Incident> {
         node: names.join("-"),
         what,
         certainty: Certainty::Certain,
-        harm: "the others cannot send to a member there, so its vote is missing".into(),
+        harm: "the other members cannot reach it, so its vote is missing".into(),
         evidence: wrong.iter().flat_map(|node| evidence(node, nodes)).collect(),
-        remedy: "start each data directory at the address that `synod member list` has for it, and delete \
-                 none; with a quorum, `synod member update` changes the address instead"
+        remedy: "start each node at the address that `synod member list` shows for it, and do not delete any data directory; with a quorum, you can change the address with `synod member update` instead"
             .into(),
         since_ms: None,
         change: None,
@@ -60,10 +59,10 @@ mod tests {
     fn wrong_node_at_address_is_not_node_down() {
         let wrong = [(Cause::WrongAddress, "n2".to_owned(), Certainty::Certain)];
         let silent = PeerView { suspected: true, ..PeerView::default() };
-        assert_eq!(causes(without_n2(PeerView { another: true, ..silent.clone() })), wrong);
-        let with = |instead: &str| {
+        assert_eq!(causes(without_n2(PeerView { wrong_member: true, ..silent.clone() })), wrong);
+        let with = |answered_by: &str| {
             let mut nodes = without_n2(silent.clone());
-            nodes[1].instead = instead.into();
+            nodes[1].answered_by = answered_by.into();
             causes(nodes)
         };
         assert_eq!(with("n3"), wrong);

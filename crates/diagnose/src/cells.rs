@@ -50,7 +50,7 @@ fn alarms(nodes: &[Node], cell: Option<&str>) -> Vec<Incident> {
             change: None,
         })
     };
-    let of_it = cell.map_or(String::new(), |name| format!(" of cell {name}"));
+    let of_cell = cell.map_or(String::new(), |name| format!(" of cell {name}"));
     let option = cell.map_or(String::new(), |name| format!(" --cell {name}"));
     let more = match cell {
         None => "start the nodes with a higher quota-bytes".to_owned(),
@@ -58,17 +58,16 @@ fn alarms(nodes: &[Node], cell: Option<&str>) -> Vec<Incident> {
     };
     let full = incident(
         Cause::QuotaUsedUp,
-        format!("The keyspace{of_it} has reached its quota"),
-        "nothing that needs space is written, also when a service fails; reads and deletes go on",
+        format!("The keyspace{of_cell} has reached its quota"),
+        "writes that need space are refused, including service health updates; reads and deletes still work",
         raised("NOSPACE"),
         format!(
-            "`synod compact{option}` up to the present revision removes old versions and costs no data; if \
-             that is too little, delete keys and compact again; or {more}"
+            "`synod compact{option}` up to the current revision removes old versions and keeps all current values; if that is not enough, delete keys and compact again; or {more}"
         ),
     );
     let differs = incident(
         Cause::DataDiffer,
-        format!("A member's data{of_it} differ from the others'"),
+        format!("A member's data{of_cell} differ from the others'"),
         "all writes and all reads of the newest data are refused",
         raised("CORRUPT"),
         format!(
@@ -100,12 +99,11 @@ fn leaderless(nodes: &[Node], name: &str) -> Option<Incident> {
         certainty: Certainty::Certain,
         harm: "its keys cannot be written, and only serializable reads of them are answered".into(),
         evidence: vec![format!(
-            "{} of {} nodes have a member of it, and none of these has known a leader for {seconds} s",
+            "{} of {} nodes have a replica of it, and none has seen a leader for {seconds} s",
             members().count(),
             nodes.len()
         )],
-        remedy: "look in the log of each node for the cell's number (`synod cell list --output json` has it): \
-                 most of its members have to run"
+        remedy: "search each node's log for the cell's number (see `synod cell list --output json`); a majority of its replicas must be running"
             .into(),
         since_ms: None,
         change: None,
@@ -140,7 +138,7 @@ mod tests {
         assert!(found[0].remedy.contains("compact --cell orders"), "{}", found[0].remedy);
         // One replica that knows a leader is enough.
         let mut all = nodes(&cell);
-        all[1].signals.as_mut().expect("it answers").cells[0].leaderless_ms = 0;
+        all[1].signals.as_mut().expect("the node has signals").cells[0].leaderless_ms = 0;
         assert_eq!(incidents(&all).len(), 1);
     }
 }

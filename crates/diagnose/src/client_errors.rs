@@ -42,7 +42,7 @@ fn top_pattern(
     of: fn(&ClientErrors) -> &Vec<ClientPattern>,
 ) -> Option<ClientPattern> {
     let mut sums: BTreeMap<_, ClientPattern> = BTreeMap::new();
-    for pattern in reporting(nodes).flat_map(|(_, signals)| of(&signals.mistakes)) {
+    for pattern in reporting(nodes).flat_map(|(_, signals)| of(&signals.client_errors)) {
         let sum = sums.entry((&pattern.client, &pattern.call, &pattern.keys));
         let sum = sum.or_insert_with(|| ClientPattern { rate: 0.0, open: 0.0, ..pattern.clone() });
         (sum.rate, sum.open) = (sum.rate + pattern.rate, sum.open + pattern.open);
@@ -53,13 +53,13 @@ fn top_pattern(
 fn large_reads(ClientPattern { client, keys, rate, open, .. }: ClientPattern) -> Incident {
     Incident {
         cause: Cause::LargeReads,
-        what: format!("{client} reads all keys below \"{keys}\" again and again"),
+        what: format!("{client} repeatedly reads all keys under \"{keys}\""),
         certainty: Certainty::Certain,
-        harm: "each answer takes a node's memory and processor, and other requests wait".into(),
+        harm: "each response uses a node's memory and CPU, which delays other requests".into(),
         evidence: vec![format!(
-            "{rate:.1} reads a second return over 4 MiB each, and {open:.1} are open at a time"
+            "{rate:.1} reads per second return over 4 MiB each, with {open:.1} in flight on average"
         )],
-        remedy: format!("let {client} read once, in pages, and then watch these keys"),
+        remedy: format!("change {client} to read these keys once, in pages, and then watch them"),
         node: client,
         since_ms: None,
         change: None,
@@ -69,12 +69,12 @@ fn large_reads(ClientPattern { client, keys, rate, open, .. }: ClientPattern) ->
 fn bad_credentials(ClientPattern { client, call, rate, .. }: ClientPattern) -> Incident {
     Incident {
         cause: Cause::BadCredentials,
-        what: format!("{client} keeps asking with credentials that are not valid"),
+        what: format!("{client} keeps sending invalid credentials"),
         certainty: Certainty::Certain,
         harm: "these requests are refused".into(),
-        evidence: vec![format!("{rate:.0} requests a second for {call} are refused for that")],
+        evidence: vec![format!("{rate:.0} requests per second for {call} fail authentication")],
         remedy: format!(
-            "give {client} the present password or key pair; if it is no client of yours, keep it out by a firewall"
+            "give {client} the current password or key pair; if it is not one of your clients, block it with a firewall"
         ),
         node: client,
         since_ms: None,
@@ -87,11 +87,12 @@ fn stale_watch(ClientPattern { client, keys, rate, .. }: ClientPattern) -> Incid
         cause: Cause::WatchIsCompacted,
         what: format!("{client} keeps watching \"{keys}\" from a revision that was compacted"),
         certainty: Certainty::Likely,
-        harm: "it learns of no change, and goes on with old values".into(),
-        evidence: vec![format!("{rate:.0} of its watches a second are cancelled for that")],
+        harm: "it receives no updates and keeps using stale values".into(),
+        evidence: vec![format!(
+            "{rate:.0} of its watches per second are cancelled because of compaction"
+        )],
         remedy: format!(
-            "restart {client}; after such a cancellation it has to read the keys, and watch from the \
-             revision of that answer"
+            "restart {client}; after such a cancellation it must read the keys again and watch from the revision of that response"
         ),
         node: client,
         since_ms: None,
@@ -100,17 +101,17 @@ fn stale_watch(ClientPattern { client, keys, rate, .. }: ClientPattern) -> Incid
 }
 
 fn connections((node, signals): (&Node, &Signals)) -> Option<Incident> {
-    let (client, open, allowed) = signals.mistakes.connections.as_ref()?;
+    let (client, open, allowed) = signals.client_errors.connections.as_ref()?;
     let name = &node.name;
     (*allowed >= CONNECTIONS_MIN && *open as f64 >= *allowed as f64 * CONNECTIONS_RATIO).then(|| Incident {
         cause: Cause::TooManyConnections,
         node: client.clone(),
-        what: format!("{client} has nearly all connections to {name} that one address may have"),
+        what: format!("{client} is near the per-address connection limit of {name}"),
         certainty: Certainty::Certain,
-        harm: format!("at the limit, {name} closes each new connection from there"),
+        harm: format!("at the limit, {name} closes new connections from that address"),
         evidence: vec![format!("{open} of {allowed} are open")],
         remedy: format!(
-            "see on {client} which program has them (`ss -tnp`), and let it close or share them; if it \
+            "find the program on {client} that holds them (`ss -tnp`) and make it close or reuse them; if it \
              is a proxy, raise max-connections-per-address"
         ),
         since_ms: None,
@@ -120,7 +121,8 @@ fn connections((node, signals): (&Node, &Signals)) -> Option<Incident> {
 
 fn series_limit(name: &str, SeriesUsage { count, limit, metric, label }: &SeriesUsage) -> Incident {
     let ((metric, its), (label, values)) = (metric, label);
-    let mut evidence = vec![format!("it has {count} of {limit} series, and {its} are of {metric}")];
+    let mut evidence =
+        vec![format!("it has {count} of {limit} series, and {its} belong to {metric}")];
     let is_cause = *its * 2 > *count && *values > 1;
     evidence.extend(is_cause.then(|| format!("the label {label} of {metric} has {values} values")));
     Incident {
@@ -130,9 +132,10 @@ fn series_limit(name: &str, SeriesUsage { count, limit, metric, label }: &Series
         certainty: Certainty::Certain,
         harm: "at the limit it refuses new series, so graphs and alerts miss them".into(),
         evidence,
-        remedy: match is_cause {
-            true => format!("drop the label {label} where {metric} is made, or by relabelling"),
-            false => "raise monitor-series, or scrape less".into(),
+        remedy: if is_cause {
+            format!("drop the label {label} at the source of {metric}, or by relabelling")
+        } else {
+            "raise monitor-series, or scrape less".into()
         },
         since_ms: None,
         change: None,
@@ -145,10 +148,11 @@ mod tests {
     use crate::diagnosis::tests::cluster;
 
     /// Returns the causes and culprits found when all three nodes report these client errors.
-    fn with(mistakes: ClientErrors) -> Vec<(Cause, String)> {
+    fn with(client_errors: ClientErrors) -> Vec<(Cause, String)> {
         let mut nodes = cluster();
         for node in &mut nodes {
-            node.signals.as_mut().expect("it answers").mistakes = mistakes.clone();
+            node.signals.as_mut().expect("the node has signals").client_errors =
+                client_errors.clone();
         }
         incidents(&nodes).into_iter().map(|found| (found.cause, found.node)).collect()
     }

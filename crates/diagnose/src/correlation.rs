@@ -70,7 +70,7 @@ fn suspect_kinds(cause: Cause) -> (&'static [ChangeKind], &'static [ChangeKind])
 /// Returns whether `location` is the changed object or one of its links. An empty place means the
 /// whole cluster.
 fn is_at(location: &str, change: &ChangeEvent) -> bool {
-    let object = &change.thing;
+    let object = &change.object;
     let is_of_node =
         !matches!(change.kind, ChangeKind::Service | ChangeKind::Deployment | ChangeKind::Load);
     let is_end =
@@ -106,7 +106,7 @@ impl Timeline {
         // A stop is no suspect after the next start, nor a load after it ends.
         let holds = |change: &&ChangeEvent| {
             let undoes = |later: &ChangeEvent| {
-                (later.kind, &later.thing) == (ChangeKind::Start, &change.thing)
+                (later.kind, &later.object) == (ChangeKind::Start, &change.object)
                     && (change.at_ms..=began_ms).contains(&later.at_ms)
             };
             match change.kind {
@@ -173,7 +173,7 @@ mod tests {
     fn finished_load_spike_is_not_blamed() {
         let (mut timeline, mut nodes) = (Timeline::default(), cluster());
         let pattern = ClientPattern { client: "a".into(), rate: 500.0, ..ClientPattern::default() };
-        nodes[0].signals.as_mut().expect("it answers").asks = vec![pattern];
+        nodes[0].signals.as_mut().expect("the node has signals").top_requests = vec![pattern];
         [1_000, 100_000].into_iter().for_each(|at_ms| timeline.observe_nodes(at_ms, &nodes));
         let overload =
             Incident { cause: Cause::Overload, ..inode_incident("", String::new(), String::new()) };

@@ -162,8 +162,8 @@ pub fn analyze_with(
     };
     let mut warnings = warnings(&nodes);
     warnings.extend(harmless.into_iter().map(|slow| Warning {
-        what: format!("{}'s disk is slow, though it has little to write", slow.node),
-        remedy: "see who else uses the device before more clients come".into(),
+        what: format!("{}'s disk is slow, although the node is nearly idle", slow.node),
+        remedy: "check what else uses the device before the load increases".into(),
     }));
     warnings.extend(restarts::warnings(&nodes));
     warnings.extend(machine::warnings(&nodes));
@@ -190,11 +190,13 @@ fn warnings(nodes: &[Node]) -> Vec<Warning> {
     versions.dedup();
     if versions.len() > 1 {
         let what = format!("The nodes run different versions: {}", versions.join(", "));
-        warn(what, "upgrade the others, one after another");
+        warn(what, "upgrade the remaining nodes one at a time");
     }
     let voters = reporting(nodes).filter(|(_, signals)| signals.votes).count();
     if reporting(nodes).count() == nodes.len() && voters > 0 && voters.is_multiple_of(2) {
-        let what = format!("{voters} members have a vote: one less could lose as many");
+        let what = format!(
+            "The cluster has {voters} voters: an even number tolerates no more failures than one fewer"
+        );
         warn(what, "add a member, or remove one");
     }
     let timing = |(node, signals): (&Node, &Signals)| {
@@ -206,35 +208,34 @@ fn warnings(nodes: &[Node]) -> Vec<Warning> {
         let what = format!("The nodes have different election-ms: {}", all.join(", "));
         warn(
             what,
-            "give all the same: who has less stands for election while the others still wait",
+            "use the same value on all nodes: a node with a lower one starts elections too early",
         );
     }
     for (node, signals) in reporting(nodes) {
         let name = &node.name;
-        let left_s = signals.certificate_ends_s - (signals.clock_ms / 1_000) as i64;
+        let left_s = signals.certificate_expiry_s - (signals.clock_ms / 1_000) as i64;
         if signals.clock_ms > 0 && (1..CERT_WARNING_S).contains(&left_s) {
             warn(
-                format!("{name}'s certificate ends in {} days", left_s / 86_400),
-                "renew the file: nodes read it again by themselves",
+                format!("{name}'s certificate expires in {} days", left_s / 86_400),
+                "replace the certificate file; nodes reload it automatically",
             );
         }
         if !signals.open_addresses.is_empty() {
             let all = signals.open_addresses.join(", ");
-            let what = format!("Whoever reaches {name} at {all} may read and write");
+            let what = format!("Anyone who can reach {name} at {all} may read and write");
             warn(
                 what,
-                "turn users and TLS on, or say `allow-everybody = true` if that is meant: the manual's \
-                 page \"TLS and users\"",
+                "enable users and TLS, or set `allow-everybody = true` if this is intended; see \"TLS and users\" in the manual",
             );
         }
-        let by_itself = !signals.before.is_empty() && signals.before != GRACEFUL_STOP;
-        if by_itself && signals.up_ms < WARNING_TTL_MS {
+        let was_unexpected = !signals.before.is_empty() && signals.before != GRACEFUL_STOP;
+        if was_unexpected && signals.up_ms < WARNING_TTL_MS {
             let minutes = signals.up_ms / 60_000;
             let what = format!(
-                "{name} started {minutes} min ago; it had ended before, {}",
+                "{name} started {minutes} min ago after an unexpected exit: {}",
                 signals.before
             );
-            warn(what, "look at the end of its log before that, and at the machine's own log");
+            warn(what, "check its log before the restart, and the system log");
         }
         if let Some((free, size)) = signals.disk
             && (free as f64) < size as f64 * FREE_RATIO_WARN
@@ -243,7 +244,7 @@ fn warnings(nodes: &[Node]) -> Vec<Warning> {
             let part = free as f64 * 100.0 / size.max(1) as f64;
             warn(
                 format!("{name}'s disk has {part:.0} % left"),
-                "free space there before a node stops for want of it",
+                "free some space; the node stops when the disk is full",
             );
         }
     }
@@ -280,14 +281,15 @@ fn no_quorum(nodes: &[Node]) -> Option<Incident> {
     // A member that lost its data needs a quorum to rejoin, so it cannot restore one.
     let can_help = |node: &&Node| node.signals.is_none() && !links::is_rejoining(node, nodes);
     let missing: Vec<&str> = nodes.iter().filter(can_help).map(|node| &*node.name).collect();
-    let (what, remedy) = match majority {
-        true => (
+    let (what, remedy) = if majority {
+        (
             "No node leads, though enough of them run",
-            "look at `synod status` again in some seconds; if it stays so, check the links between the \
+            "run `synod status` again in a few seconds; if there is still no leader, check the links between the \
              nodes"
                 .to_owned(),
-        ),
-        false => (
+        )
+    } else {
+        (
             "The quorum is lost: too few nodes run",
             match missing[..] {
                 [] => "restore a snapshot: no member that still has its data can be started (the manual's page \
@@ -296,7 +298,7 @@ fn no_quorum(nodes: &[Node]) -> Option<Incident> {
                 [one] => format!("start {one} again: that restores the quorum"),
                 _ => format!("start one of {} again: that restores the quorum", missing.join(", ")),
             },
-        ),
+        )
     };
     Some(Incident {
         cause: if majority { Cause::NoLeader } else { Cause::NoQuorum },
@@ -323,7 +325,7 @@ fn full_disk(node: &Node) -> Option<Incident> {
         node: node.name.clone(),
         what: format!("{}'s disk is nearly full", node.name),
         certainty: Certainty::Certain,
-        harm: format!("{} stops when nothing is left", node.name),
+        harm: format!("{} stops when the disk is full", node.name),
         evidence: vec![format!("{:.1} of {:.1} GiB are free", gib(free), gib(all))],
         remedy: "free space on the disk with its data directory, or move that to a larger one"
             .into(),
@@ -357,7 +359,7 @@ fn slow_disk(node: &Node, nodes: &[Node]) -> Option<Incident> {
     let alone = !others.is_empty() && others.iter().all(|(_, signals)| slower(signals));
     let mut evidence = Vec::new();
     if hangs {
-        evidence.push(format!("a write to its log has not ended for {} ms", own.writing_ms));
+        evidence.push(format!("a write to its log has been pending for {} ms", own.writing_ms));
     }
     if slow {
         evidence.push(format!("a write to its log takes {:.0} ms", own.write_ms));
@@ -372,24 +374,26 @@ fn slow_disk(node: &Node, nodes: &[Node]) -> Option<Incident> {
     let better = others.iter().min_by(|one, other| one.1.write_ms.total_cmp(&other.1.write_ms));
     let first = better.filter(|_| leads).map_or(String::new(), |(better, _)| {
         format!(
-            "{} leads: let another do so, by `synod member lead {}`; then ",
+            "{} is the leader: transfer leadership with `synod member lead {}`; then ",
             node.name, better.name
         )
     });
     Some(Incident {
         cause: Cause::SlowDisk,
         node: node.name.clone(),
-        what: match alone {
-            true => format!("{}'s disk is slow", node.name),
-            false => format!("{}'s disk is slow, and not only there", node.name),
+        what: if alone {
+            format!("{}'s disk is slow", node.name)
+        } else {
+            format!("{}'s disk is slow, as are others", node.name)
         },
         certainty: if alone { Certainty::Certain } else { Certainty::Possible },
-        harm: match leads {
-            true => "every write waits for it".into(),
-            false => format!("writes by way of {} wait for it, the others' do not", node.name),
+        harm: if leads {
+            "every write waits for it".into()
+        } else {
+            format!("only writes sent through {} are delayed", node.name)
         },
         evidence,
-        remedy: format!("{first}check the device, and who else uses it"),
+        remedy: format!("{first}check the device and what else uses it"),
         since_ms: None,
         change: None,
     })
@@ -426,15 +430,15 @@ pub(crate) mod tests {
     }
 
     pub fn causes(nodes: Vec<Node>) -> Vec<(Cause, String, Certainty)> {
-        let judged = analyze(nodes, &[]).incidents;
-        judged.into_iter().map(|i| (i.cause, i.node, i.certainty)).collect()
+        let diagnosis = analyze(nodes, &[]).incidents;
+        diagnosis.into_iter().map(|i| (i.cause, i.node, i.certainty)).collect()
     }
 
     #[test]
     fn healthy_cluster_has_no_incident() {
-        let judged = analyze(cluster(), &[]);
-        assert_eq!((judged.incidents, judged.warnings), (vec![], vec![]));
-        assert_eq!(judged.summary, "All is well: 3 of 3 nodes answer, n1 leads.");
+        let diagnosis = analyze(cluster(), &[]);
+        assert_eq!((diagnosis.incidents, diagnosis.warnings), (vec![], vec![]));
+        assert_eq!(diagnosis.summary, "All is well: 3 of 3 nodes answer, n1 leads.");
     }
 
     #[test]
@@ -450,19 +454,16 @@ pub(crate) mod tests {
     #[test]
     fn potential_problems_are_warnings() {
         let mut nodes = cluster();
-        let own = nodes[2].signals.as_mut().expect("it answers");
+        let own = nodes[2].signals.as_mut().expect("the node has signals");
         (own.disk, own.version) = (Some((10 << 30, 100 << 30)), "0.2".into());
-        (own.before, own.up_ms) = ("without a word".into(), 300_000);
-        let judged = analyze(nodes, &[]);
-        assert_eq!(judged.incidents, []);
-        let all: Vec<_> = judged.warnings.into_iter().map(|w| w.what).collect();
+        (own.before, own.up_ms) = ("killed".into(), 300_000);
+        let diagnosis = analyze(nodes, &[]);
+        assert_eq!(diagnosis.incidents, []);
+        let all: Vec<_> = diagnosis.warnings.into_iter().map(|w| w.what).collect();
         assert!(all.len() == 3 && all[0].contains("versions"), "{all:?}");
         assert_eq!(
             all[1..],
-            [
-                "n3 started 5 min ago; it had ended before, without a word",
-                "n3's disk has 10 % left"
-            ]
+            ["n3 started 5 min ago after an unexpected exit: killed", "n3's disk has 10 % left"]
         );
     }
 
@@ -470,11 +471,11 @@ pub(crate) mod tests {
     fn causes_that_block_writes_are_reported() {
         let mut nodes = cluster();
         for node in &mut nodes {
-            node.signals.as_mut().expect("it answers").alarms = vec!["NOSPACE".into()];
+            node.signals.as_mut().expect("the node has signals").alarms = vec!["NOSPACE".into()];
         }
         let all = causes(nodes.clone());
         assert_eq!(all, [(Cause::QuotaUsedUp, String::new(), Certainty::Certain)]);
-        let own = nodes[2].signals.as_mut().expect("it answers");
+        let own = nodes[2].signals.as_mut().expect("the node has signals");
         (own.disk, own.alarms) = (Some((1 << 30, 100 << 30)), vec!["CORRUPT".into()]);
         let all: Vec<_> = causes(nodes).into_iter().map(|(cause, ..)| cause).collect();
         assert_eq!(all, [Cause::DataDiffer, Cause::QuotaUsedUp, Cause::DiskNearlyFull]);
@@ -483,20 +484,20 @@ pub(crate) mod tests {
     #[test]
     fn file_descriptor_exhaustion_is_reported() {
         let mut nodes = cluster();
-        let own = nodes[1].signals.as_mut().expect("it answers");
+        let own = nodes[1].signals.as_mut().expect("the node has signals");
         own.files = Some((930, 1_024));
         assert_eq!(causes(nodes.clone()), [(Cause::OpenFiles, "n2".into(), Certainty::Certain)]);
-        nodes[1].signals.as_mut().expect("it answers").files = Some((800, 1_024));
+        nodes[1].signals.as_mut().expect("the node has signals").files = Some((800, 1_024));
         assert_eq!(causes(nodes), []);
     }
 
     #[test]
     fn slow_disk_is_reported() {
         let mut nodes = cluster();
-        nodes[1].signals.as_mut().expect("it answers").write_ms = 480.0;
+        nodes[1].signals.as_mut().expect("the node has signals").write_ms = 480.0;
         assert_eq!(causes(nodes.clone()), [(Cause::SlowDisk, "n2".into(), Certainty::Certain)]);
         for node in &mut nodes {
-            node.signals.as_mut().expect("it answers").write_ms = 400.0;
+            node.signals.as_mut().expect("the node has signals").write_ms = 400.0;
         }
         let all = causes(nodes);
         assert!(all.len() == 3 && all.iter().all(|(_, _, sure)| *sure == Certainty::Possible));
@@ -509,8 +510,8 @@ pub(crate) mod tests {
             for own in nodes.iter_mut().filter_map(|node| node.signals.as_mut()) {
                 (own.writes, own.cpu_used, own.writing_ms) = (2, Some(0.05), writing_ms);
             }
-            let judged = analyze(nodes, &[]);
-            (judged.incidents.len(), judged.warnings.len())
+            let diagnosis = analyze(nodes, &[]);
+            (diagnosis.incidents.len(), diagnosis.warnings.len())
         };
         assert_eq!([with(1_000), with(6_000)], [(0, 3), (3, 0)]);
     }
@@ -534,7 +535,7 @@ pub(crate) mod tests {
         let mut nodes = cluster();
         nodes[1].signals = None;
         for i in [0, 2] {
-            let signals = nodes[i].signals.as_mut().expect("it answers");
+            let signals = nodes[i].signals.as_mut().expect("the node has signals");
             let of_n2 = signals.peers.iter_mut().find(|p| p.id == "n2").expect("a peer");
             *of_n2 = PeerView { id: "n2".into(), ..peer.clone() };
         }
@@ -551,18 +552,18 @@ pub(crate) mod tests {
         let stands = PeerView { connected: true, ..silent.clone() };
         assert_eq!(cause(stands), of(Cause::NodeStandsStill, Certainty::Likely));
         assert_eq!(cause(silent), of(Cause::NodeDown, Certainty::Likely));
-        let well = PeerView { connected: true, ..PeerView::default() };
-        assert_eq!(cause(well.clone()), of(Cause::NodeCutOff, Certainty::Possible));
-        let busy = PeerView { round_trip_ms: 300.0, wire_ms: 40.0, ..well };
+        let healthy = PeerView { connected: true, ..PeerView::default() };
+        assert_eq!(cause(healthy.clone()), of(Cause::NodeCutOff, Certainty::Possible));
+        let busy = PeerView { round_trip_ms: 300.0, wire_ms: 40.0, ..healthy };
         assert_eq!(cause(busy), of(Cause::ShortOfCpu, Certainty::Likely));
     }
 
     #[test]
     fn quorum_remedy_excludes_member_that_lost_its_data() {
         let mut nodes =
-            without_n2(PeerView { suspected: true, returns: true, ..PeerView::default() });
+            without_n2(PeerView { suspected: true, rejoining: true, ..PeerView::default() });
         nodes[1].ended = Some(NodeExit { why: GRACEFUL_STOP.into(), ago_ms: 5_000 });
-        nodes[0].signals.as_mut().expect("it answers").leader.clear();
+        nodes[0].signals.as_mut().expect("the node has signals").leader.clear();
         nodes[2].signals = None;
         let found = analyze(nodes, &[]);
         let quorum = &found.incidents[0];
@@ -575,26 +576,26 @@ pub(crate) mod tests {
 
     #[test]
     fn reported_shutdown_reason_determines_the_cause() {
-        let said = |why: &str, ago_ms| {
+        let reported = |why: &str, ago_ms| {
             let mut nodes = without_n2(PeerView { suspected: true, ..PeerView::default() });
             nodes[1].ended = Some(NodeExit { why: why.into(), ago_ms });
-            let judged = analyze(nodes, &[]);
+            let diagnosis = analyze(nodes, &[]);
             let incidents: Vec<_> =
-                judged.incidents.into_iter().map(|i| (i.cause, i.certainty)).collect();
-            (incidents, judged.warnings.len())
+                diagnosis.incidents.into_iter().map(|i| (i.cause, i.certainty)).collect();
+            (incidents, diagnosis.warnings.len())
         };
         let certain = Certainty::Certain;
-        assert_eq!(said("sync failed", 1_000), (vec![(Cause::NodeEnded, certain)], 0));
+        assert_eq!(reported("sync failed", 1_000), (vec![(Cause::NodeEnded, certain)], 0));
         // A requested stop is not an incident while it is short enough to be a restart.
-        assert_eq!(said(GRACEFUL_STOP, 5_000), (vec![], 1));
-        assert_eq!(said(GRACEFUL_STOP, 90_000), (vec![(Cause::NodeDown, certain)], 0));
+        assert_eq!(reported(GRACEFUL_STOP, 5_000), (vec![], 1));
+        assert_eq!(reported(GRACEFUL_STOP, 90_000), (vec![(Cause::NodeDown, certain)], 0));
     }
 
     #[test]
     fn partition_between_two_nodes_blames_the_link() {
         let mut nodes = cluster();
         let mut cut = |a: usize, b: &str| {
-            let signals = nodes[a].signals.as_mut().expect("it answers");
+            let signals = nodes[a].signals.as_mut().expect("the node has signals");
             let peer = signals.peers.iter_mut().find(|p| p.id == b).expect("a peer");
             (peer.connected, peer.suspected, peer.silence_ms) = (false, true, 4_000);
         };
@@ -606,9 +607,9 @@ pub(crate) mod tests {
     #[test]
     fn link_dropping_large_packets_yields_one_incident() {
         let mut nodes = cluster();
-        let of_n3 = &mut nodes[0].signals.as_mut().expect("it answers").peers[1];
+        let of_n3 = &mut nodes[0].signals.as_mut().expect("the node has signals").peers[1];
         (of_n3.large_lost, of_n3.sent, of_n3.lost) = (true, 100, 0.2);
-        nodes[2].signals.as_mut().expect("it answers").peers[0].suspected = true;
+        nodes[2].signals.as_mut().expect("the node has signals").peers[0].suspected = true;
         assert_eq!(causes(nodes), [(Cause::LargePacketsLost, "n1-n3".into(), Certainty::Likely)]);
     }
 
@@ -616,7 +617,7 @@ pub(crate) mod tests {
     fn slow_link_is_not_blamed_on_a_node() {
         let mut nodes = cluster();
         for node in &mut nodes {
-            for peer in &mut node.signals.as_mut().expect("it answers").peers {
+            for peer in &mut node.signals.as_mut().expect("the node has signals").peers {
                 let ends = [node.id.as_str(), &peer.id];
                 peer.round_trip_ms =
                     if ends.contains(&"n1") && ends.contains(&"n3") { 180.0 } else { 0.4 };
@@ -630,7 +631,7 @@ pub(crate) mod tests {
         let with = |bad: &dyn Fn(&str, &str) -> bool| {
             let mut nodes = cluster();
             for node in &mut nodes {
-                for peer in &mut node.signals.as_mut().expect("it answers").peers {
+                for peer in &mut node.signals.as_mut().expect("the node has signals").peers {
                     (peer.sent, peer.lost) =
                         (400, if bad(&node.id, &peer.id) { 0.08 } else { 0.0 });
                 }
@@ -647,7 +648,8 @@ pub(crate) mod tests {
     fn host_resource_problems_are_reported_once() {
         let with = |change: &dyn Fn(&mut Signals), who: &[usize]| {
             let mut nodes = cluster();
-            who.iter().for_each(|i| change(nodes[*i].signals.as_mut().expect("it answers")));
+            who.iter()
+                .for_each(|i| change(nodes[*i].signals.as_mut().expect("the node has signals")));
             causes(nodes).into_iter().map(|(cause, node, _)| (cause, node)).collect::<Vec<_>>()
         };
         let starved: &dyn Fn(&mut Signals) = &|s| (s.late, s.cpu_wait) = (0.6, 0.7);
@@ -662,7 +664,7 @@ pub(crate) mod tests {
         let no_inodes: &dyn Fn(&mut Signals) = &|s| s.inodes = Some((3, 1_000_000));
         assert_eq!(with(no_inodes, &[1]), [(Cause::InodesUsedUp, "n2".into())]);
         assert_eq!(with(swaps, &[2]), [(Cause::ShortOfMemory, "n3".into())]);
-        let stood: &dyn Fn(&mut Signals) = &|s| s.stood_ms = 4_000;
+        let stood: &dyn Fn(&mut Signals) = &|s| s.stall_ms = 4_000;
         assert_eq!(with(stood, &[2]), [(Cause::NodeStoodStill, "n3".into())]);
         let mut nodes = cluster();
         nodes[2].ahead_ms = 37_000;
@@ -674,7 +676,7 @@ pub(crate) mod tests {
         let mut nodes = cluster();
         nodes[0].signals = None;
         for node in &mut nodes[1..] {
-            let signals = node.signals.as_mut().expect("it answers");
+            let signals = node.signals.as_mut().expect("the node has signals");
             signals.leader = "n2".into();
             signals.leaders.push(LeaderChange { to: String::new(), ago_ms: 900 });
             signals.leaders.push(LeaderChange { to: "n2".into(), ago_ms: 700 });
@@ -682,7 +684,7 @@ pub(crate) mod tests {
         }
         assert_eq!(causes(nodes.clone()), [(Cause::LeaderDown, "n1".into(), Certainty::Likely)]);
         nodes[1].signals = None;
-        let last = nodes[2].signals.as_mut().expect("it answers");
+        let last = nodes[2].signals.as_mut().expect("the node has signals");
         last.peers.iter_mut().for_each(|peer| peer.suspected = true);
         let all = causes(nodes);
         assert_eq!(all[0], (Cause::NoQuorum, String::new(), Certainty::Certain));

@@ -19,7 +19,7 @@ pub const NO_INODES: &str = "its disk has no inodes left";
 pub(crate) fn inodes(node: &Node) -> Option<Incident> {
     let ((free, all), name) = (node.signals.as_ref()?.inodes?, &node.name);
     (free < INODES_MIN && (free as f64) < all as f64 * INODES_RATIO).then(|| {
-        let what = format!("{name}'s disk has hardly any inodes left");
+        let what = format!("{name}'s disk is almost out of inodes");
         inode_incident(name, what, format!("{free} of {all} inodes are free"))
     })
 }
@@ -30,11 +30,11 @@ pub(crate) fn inode_incident(name: &str, what: String, evidence: String) -> Inci
         node: name.into(),
         what,
         certainty: Certainty::Certain,
-        harm: format!("{name} cannot run without new files, however many bytes are free"),
+        harm: format!("{name} cannot create files, even if there is free space"),
         evidence: vec![evidence],
         remedy: format!(
             "find the many small files on that disk (`du --inodes -x`), and move those that are not in \
-             {name}'s data directory; start {name} again if it has ended"
+             {name}'s data directory; start {name} again if it has exited"
         ),
         since_ms: None,
         change: None,
@@ -45,20 +45,19 @@ pub(crate) fn inode_incident(name: &str, what: String, evidence: String) -> Inci
 pub(crate) fn certificates(nodes: &[Node]) -> Option<Incident> {
     let has_ended = |(_, signals): &(&Node, &Signals)| {
         let now_s = (signals.clock_ms / 1_000) as i64;
-        signals.certificate_ends_s > 0 && now_s > 0 && signals.certificate_ends_s <= now_s
+        signals.certificate_expiry_s > 0 && now_s > 0 && signals.certificate_expiry_s <= now_s
     };
     let ended: Vec<&str> =
         reporting(nodes).filter(has_ended).map(|(node, _)| &*node.name).collect();
     (!ended.is_empty()).then(|| Incident {
         cause: Cause::CertificateEnded,
         node: if ended.len() == 1 { ended[0].to_owned() } else { String::new() },
-        what: format!("The certificate of {} has ended", ended.join(", ")),
+        what: format!("The certificate of {} has expired", ended.join(", ")),
         certainty: Certainty::Certain,
-        harm: "clients and the other members refuse who shows it: without a majority nothing is written"
+        harm: "clients and other members reject it; writes stop if a majority is affected"
             .into(),
-        evidence: ended.iter().map(|name| format!("{name} shows one that was good until now")).collect(),
-        remedy: "write a new one to the files that cert-file and peer-cert-file name: nodes read them again by \
-                 themselves. With a cluster file, restart the node"
+        evidence: ended.iter().map(|name| format!("{name} presents an expired certificate")).collect(),
+        remedy: "replace the files named by cert-file and peer-cert-file; nodes reload them automatically. With a cluster file, restart the node"
             .into(),
         since_ms: None,
         change: None,
@@ -78,10 +77,9 @@ pub(crate) fn lost_objects(nodes: &[Node]) -> Vec<Incident> {
             node: node.name.clone(),
             what: format!("{} could not restore its copy of {objects}", node.name),
             certainty: Certainty::Likely,
-            harm: "whoever reads them may get an error".into(),
-            evidence: vec!["none of the other nodes has given it one that is whole".into()],
-            remedy: "`synod object scrub` says of which and why: start the nodes that have other copies, or \
-                     write the objects anew"
+            harm: "reads of these objects may fail".into(),
+            evidence: vec!["no other node has provided an intact copy".into()],
+            remedy: "`synod object scrub` lists the objects and the reasons; start the nodes that have other copies, or upload the objects again"
                 .into(),
             since_ms: None,
             change: None,
@@ -104,8 +102,7 @@ pub(crate) fn old_versions(nodes: &[Node]) -> Option<Warning> {
             part(used, quota) * 100.0,
             part(old, used) * 100.0
         ),
-        remedy: "`synod compact` up to the present revision removes them and costs no data; the setting \
-                 auto-compaction-s does it from now on"
+        remedy: "`synod compact` up to the current revision removes them and keeps all current values; set auto-compaction-s to compact automatically"
             .into(),
     })
 }
@@ -124,21 +121,21 @@ mod tests {
     fn expired_certificate_or_lost_replica_leads_the_summary() {
         let ended = |ends_s| Signals {
             clock_ms: 2_000_000,
-            certificate_ends_s: ends_s,
+            certificate_expiry_s: ends_s,
             leader: "n1".into(),
             ..Signals::default()
         };
-        let judged = analyze(vec![node(ended(1_999))], &[]);
+        let diagnosis = analyze(vec![node(ended(1_999))], &[]);
         assert!(
-            judged.summary.starts_with("The certificate of n1 has ended"),
+            diagnosis.summary.starts_with("The certificate of n1 has expired"),
             "{}",
-            judged.summary
+            diagnosis.summary
         );
         assert_eq!(certificates(&[node(ended(2_001))]), None);
         assert_eq!(certificates(&[node(ended(0))]), None);
         let lost = Signals { lost_copies: 1, leader: "n1".into(), ..Signals::default() };
-        let judged = analyze(vec![node(lost)], &[]);
-        assert!(judged.summary.starts_with("n1 could not restore its copy of an object"));
+        let diagnosis = analyze(vec![node(lost)], &[]);
+        assert!(diagnosis.summary.starts_with("n1 could not restore its copy of an object"));
     }
 
     #[test]

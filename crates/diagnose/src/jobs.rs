@@ -24,7 +24,8 @@ fn tasks_waiting(count: u64) -> String {
 
 /// Reports tasks that are pending because there are no workers or no scheduler.
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
-    let Some(jobs) = leader_jobs(nodes).filter(|jobs| jobs.waiting > 0 && jobs.waits_s >= GRACE_S)
+    let Some(jobs) =
+        leader_jobs(nodes).filter(|jobs| jobs.waiting > 0 && jobs.oldest_wait_s >= GRACE_S)
     else {
         return Vec::new();
     };
@@ -33,7 +34,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         node: String::new(),
         what: what.into(),
         certainty: Certainty::Certain,
-        harm: "what is submitted does not begin".into(),
+        harm: "submitted jobs do not start".into(),
         evidence: vec![evidence],
         remedy: remedy.into(),
         since_ms: None,
@@ -42,17 +43,17 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     if jobs.nodes == 0 {
         return vec![incident(
             Cause::NoWorkers,
-            "Jobs wait, and no node takes any",
+            "Jobs are pending, but no node accepts jobs",
             tasks_waiting(jobs.waiting),
-            "start `synod worker` on the machines that are to run them, or nodes with `--jobs`",
+            "start `synod worker` on the machines that should run them, or nodes with `--jobs`",
         )];
     }
-    if !jobs.placed {
+    if !jobs.has_scheduler {
         return vec![incident(
             Cause::NoScheduler,
-            "Jobs wait, and no node places them",
+            "Jobs are pending, but no scheduler is active",
             format!("{}, and nobody holds the lock synod/job/office", tasks_waiting(jobs.waiting)),
-            "look into the logs of the nodes that take jobs: each of them would place jobs if it could",
+            "check the logs of the nodes that accept jobs; any of them can become the scheduler",
         )];
     }
     Vec::new()
@@ -63,7 +64,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
 pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -> Vec<Incident> {
     let Some(jobs) = leader_jobs(nodes) else { return Vec::new() };
     let known = |name: &str| registered.iter().find(|service| service.name == name);
-    let reasons = jobs.crashing.iter().chain(&jobs.hopeless);
+    let reasons = jobs.crashing.iter().chain(&jobs.unschedulable);
     let down = jobs.down.iter().filter(|name| known(name).is_none()).map(|name| Incident {
         cause: Cause::ServiceDown,
         node: name.clone(),
@@ -72,7 +73,7 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
         harm: "requests for it are refused".into(),
         evidence: reasons.clone().filter(|one| one.0 == *name).map(|one| one.1.clone()).collect(),
         remedy: format!(
-            "`synod job status {name}` shows what it lacks and its last words; deploy a version that can \
+            "`synod job status {name}` shows the reason and its last output; deploy a version that can \
              run, or stop it"
         ),
         since_ms: None,
@@ -92,10 +93,10 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
             certainty: Certainty::Possible,
             harm: "some clients get these errors, though balancers avoid it for a while".into(),
             evidence: vec![format!(
-                "{failed} of {requests} requests got a status from 500 to 599 within half a minute"
+                "{failed} of {requests} requests got a 5xx status in the last 30 s"
             )],
             remedy: format!(
-                "see in the log of {instance} whether it fails itself, or something that it calls"
+                "check the log of {instance} to see whether it or one of its dependencies fails"
             ),
             since_ms: None,
             change: None,
@@ -106,32 +107,34 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
 
 /// Warns about unschedulable, long-pending and crashing jobs.
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
-    let Some(jobs) = leader_jobs(nodes).filter(|jobs| jobs.nodes > 0 && jobs.placed) else {
+    let Some(jobs) = leader_jobs(nodes).filter(|jobs| jobs.nodes > 0 && jobs.has_scheduler) else {
         return Vec::new();
     };
-    let are_more = jobs.hopeless.len() > 1 && jobs.hopeless_tasks > jobs.hopeless.len() as u64;
-    let all = are_more.then(|| Warning {
-        what: format!("{} for what no node has", tasks_waiting(jobs.hopeless_tasks)),
+    let has_more =
+        jobs.unschedulable.len() > 1 && jobs.unschedulable_tasks > jobs.unschedulable.len() as u64;
+    let all = has_more.then(|| Warning {
+        what: format!("{} for resources that no node has", tasks_waiting(jobs.unschedulable_tasks)),
         remedy: "`synod job list` shows all their jobs".into(),
     });
-    let hopeless = jobs.hopeless.iter().map(|(job, lack)| Warning {
+    let unschedulable = jobs.unschedulable.iter().map(|(job, lack)| Warning {
         what: format!("No node could ever run job {job}: {lack}"),
         remedy: format!("ask for less, or start a node that has it: `synod explain job {job}`"),
     });
-    let long = (jobs.waits_s >= LONG_PENDING_S && jobs.hopeless.is_empty()).then(|| Warning {
-        what: format!(
-            "{} for room, the first for {} h",
-            tasks_waiting(jobs.waiting),
-            jobs.waits_s / 3_600
-        ),
-        remedy: "`synod job list` shows which, and `synod explain job NAME` why".into(),
-    });
+    let long =
+        (jobs.oldest_wait_s >= LONG_PENDING_S && jobs.unschedulable.is_empty()).then(|| Warning {
+            what: format!(
+                "{} for free resources, the oldest for {} h",
+                tasks_waiting(jobs.waiting),
+                jobs.oldest_wait_s / 3_600
+            ),
+            remedy: "`synod job list` shows which, and `synod explain job NAME` why".into(),
+        });
     let crashing = jobs.crashing.iter().filter(|(job, _)| !jobs.down.contains(job));
     let crashing = crashing.map(|(job, how)| Warning {
-        what: format!("Service {job} has an instance that is not well: {how}"),
-        remedy: format!("`synod job status {job}` shows its last words"),
+        what: format!("Service {job} has an instance that is unhealthy: {how}"),
+        remedy: format!("`synod job status {job}` shows its last output"),
     });
-    all.into_iter().chain(hopeless).chain(long).chain(crashing).collect()
+    all.into_iter().chain(unschedulable).chain(long).chain(crashing).collect()
 }
 
 #[cfg(test)]
@@ -143,7 +146,7 @@ mod tests {
     fn unschedulable_or_failing_service_is_reported_once() {
         let failing = FailingInstance { service: "web".into(), ..FailingInstance::default() };
         let jobs = JobSignals {
-            hopeless: vec![("db".into(), "no node has role=master".into())],
+            unschedulable: vec![("db".into(), "no node has role=master".into())],
             down: vec!["db".into()],
             failing: vec![failing],
             ..JobSignals::default()
@@ -172,21 +175,25 @@ mod tests {
         let causes = |jobs: &JobSignals| -> Vec<Cause> {
             incidents(&node(jobs.clone())).iter().map(|incident| incident.cause).collect()
         };
-        let mut jobs = JobSignals { waiting: 2, waits_s: 60, ..JobSignals::default() };
+        let mut jobs = JobSignals { waiting: 2, oldest_wait_s: 60, ..JobSignals::default() };
         assert_eq!(causes(&jobs), [Cause::NoWorkers]);
         jobs.nodes = 3;
         assert_eq!(causes(&jobs), [Cause::NoScheduler]);
-        jobs.placed = true;
+        jobs.has_scheduler = true;
         assert!(causes(&jobs).is_empty() && warnings(&node(jobs.clone())).is_empty());
-        jobs.hopeless = vec![("train".into(), "9 GPUs needed".into())];
+        jobs.unschedulable = vec![("train".into(), "9 GPUs needed".into())];
         let reports = warnings(&node(jobs.clone()));
         assert!(reports[0].what.contains("ever run job train: 9 GPUs needed"), "{reports:?}");
-        (jobs.hopeless, jobs.waits_s) = (Vec::new(), 7_200);
-        assert!(warnings(&node(jobs))[0].what.contains("2 tasks wait for room, the first for 2 h"));
+        (jobs.unschedulable, jobs.oldest_wait_s) = (Vec::new(), 7_200);
+        assert!(
+            warnings(&node(jobs))[0]
+                .what
+                .contains("2 tasks wait for free resources, the oldest for 2 h")
+        );
         let crashing = vec![("web".into(), "web/0 at n1: failed with exit code 7".into())];
         let reports = warnings(&node(JobSignals {
             nodes: 3,
-            placed: true,
+            has_scheduler: true,
             crashing,
             ..JobSignals::default()
         }));
@@ -194,6 +201,9 @@ mod tests {
             reports.len() == 1 && reports[0].what.contains("Service web has an instance"),
             "{reports:?}"
         );
-        assert!(causes(&JobSignals { waiting: 1, waits_s: 1, ..JobSignals::default() }).is_empty());
+        assert!(
+            causes(&JobSignals { waiting: 1, oldest_wait_s: 1, ..JobSignals::default() })
+                .is_empty()
+        );
     }
 }

@@ -35,7 +35,7 @@ fn is_busy(peer: &PeerView) -> bool {
 fn is_stalled(peer: &PeerView) -> bool {
     let lossless = peer.sent > 0 && peer.lost == 0.0;
     let after = if lossless { STALL_LOSSLESS_MS } else { STALL_MS };
-    peer.mute || peer.connected && peer.silence_ms >= after
+    peer.unresponsive || peer.connected && peer.silence_ms >= after
 }
 
 fn is_silent(peer: &PeerView) -> bool {
@@ -46,28 +46,30 @@ fn is_silent(peer: &PeerView) -> bool {
 pub(crate) fn is_rejoining(node: &Node, nodes: &[Node]) -> bool {
     node.signals.is_none()
         && reporting(nodes)
-            .any(|(_, signals)| peer_view(signals, node).is_some_and(|peer| peer.returns))
+            .any(|(_, signals)| peer_view(signals, node).is_some_and(|peer| peer.rejoining))
 }
 
 /// Builds the incident for a member that reported its exit reason.
 fn exit_incident(node: &Node, end: &NodeExit, led: Option<String>) -> Incident {
     let (name, ago) = (&node.name, end.ago_ms / 1_000);
     if end.why.ends_with(NO_INODES) {
-        let what = format!("{name} ended: its disk has no inodes left");
-        return exhaustion::inode_incident(name, what, format!("it said {ago} s ago: {}", end.why));
+        let what = format!("{name} exited: its disk has no inodes left");
+        return exhaustion::inode_incident(
+            name,
+            what,
+            format!("it reported {ago} s ago: {}", end.why),
+        );
     }
     let graceful = end.why == GRACEFUL_STOP;
-    let what = match graceful {
-        true => format!("{name} does not run: {GRACEFUL_STOP}"),
-        false => format!("{name} ended, and says why: {}", end.why),
+    let what = if graceful {
+        format!("{name} does not run: {GRACEFUL_STOP}")
+    } else {
+        format!("{name} exited with an error: {}", end.why)
     };
-    let remedy = match graceful {
-        true => {
-            format!(
-                "start {name} again, or remove it from the cluster (`synod member remove {name}`)"
-            )
-        }
-        false => format!("mend that, and start {name} again with its data directory"),
+    let remedy = if graceful {
+        format!("start {name} again, or remove it from the cluster (`synod member remove {name}`)")
+    } else {
+        format!("fix that, and start {name} again with its data directory")
     };
     Incident {
         cause: if graceful { Cause::NodeDown } else { Cause::NodeEnded },
@@ -75,7 +77,7 @@ fn exit_incident(node: &Node, end: &NodeExit, led: Option<String>) -> Incident {
         what,
         certainty: Certainty::Certain,
         harm: "clients that were connected to it have to use another node".into(),
-        evidence: [format!("it said so {ago} s ago")].into_iter().chain(led).collect(),
+        evidence: [format!("it reported this {ago} s ago")].into_iter().chain(led).collect(),
         remedy,
         since_ms: None,
         change: None,
@@ -88,12 +90,12 @@ fn rejoin_incident(node: &Node) -> Incident {
     Incident {
         cause: Cause::MemberReturns,
         node: name.clone(),
-        what: format!("{name} runs without its data, and waits until the cluster lets it in again"),
+        what: format!("{name} has lost its data and is waiting to rejoin the cluster"),
         certainty: Certainty::Certain,
-        harm: "it does not vote and serves nobody until then".into(),
-        evidence: vec!["it asks the others for that".into()],
+        harm: "it does not vote or serve clients until then".into(),
+        evidence: vec!["it is asking the other members to rejoin".into()],
         remedy: format!(
-            "leave {name} running: it comes back by itself as soon as the cluster has a quorum without it"
+            "leave {name} running: it rejoins automatically as soon as the cluster has a quorum without it"
         ),
         since_ms: None,
         change: None,
@@ -123,7 +125,7 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
     let all =
         |is: fn(&PeerView) -> bool| !views.is_empty() && views.iter().all(|(_, peer)| is(peer));
     let (cause, certainty, what, remedy) = if all(|peer| peer.refused && !peer.connected) {
-        evidence.push("its machine answers that nobody listens there".into());
+        evidence.push("connections to its peer port are refused".into());
         let remedy = format!(
             "look at the last lines of {}'s log, and start it again with its data directory; if that is lost, \
              the manual says how to replace a member (docs/operate/members.md)",
@@ -131,17 +133,16 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         );
         (Cause::NodeDown, Certainty::Certain, "does not run", remedy)
     } else if node.starts_ms.is_some() && all(is_silent) {
-        evidence.push("its port for peers is open, and that for clients is not yet".into());
-        let remedy =
-            format!("look in {}'s log for what it waits for, and leave it running", node.name);
-        (Cause::NodeStartsSlowly, Certainty::Likely, "has been starting for over a minute", remedy)
-    } else if all(is_silent) && views.iter().any(|(_, peer)| is_stalled(peer)) {
-        evidence.push("its machine takes what is sent to it, the process does not".into());
+        evidence.push("its peer port is open, but its client port is not yet".into());
         let remedy = format!(
-            "resume the process on {} (kill -CONT), or end it and start it again",
+            "check {}'s log to see what it is waiting for, and leave it running",
             node.name
         );
-        (Cause::NodeStandsStill, Certainty::Likely, "stands still: it is paused, or hangs", remedy)
+        (Cause::NodeStartsSlowly, Certainty::Likely, "has been starting for over a minute", remedy)
+    } else if all(is_silent) && views.iter().any(|(_, peer)| is_stalled(peer)) {
+        evidence.push("its machine accepts data, but the process does not respond".into());
+        let remedy = format!("resume the process on {} (kill -CONT), or restart it", node.name);
+        (Cause::NodeStandsStill, Certainty::Likely, "is unresponsive: it is paused or hung", remedy)
     } else if all(is_silent) {
         let remedy = format!("check {}'s machine and its network, then start the node", node.name);
         (Cause::NodeDown, Certainty::Likely, "does not run, or is cut off", remedy)
@@ -157,18 +158,13 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
             "see what else runs on {}'s machine, or raise the limit of its container",
             node.name
         );
-        (
-            Cause::ShortOfCpu,
-            Certainty::Likely,
-            "answers late: it gets too little of a processor",
-            remedy,
-        )
+        (Cause::ShortOfCpu, Certainty::Likely, "responds slowly: it is short of CPU", remedy)
     } else if views.iter().any(|(_, peer)| is_silent(peer)) {
         let remedy = format!("check the links between {} and the others", node.name);
         (Cause::NodeCutOff, Certainty::Possible, "is cut off from some of the others", remedy)
     } else {
         let remedy = format!("check the link from here to {}", node.url);
-        let what = "does not answer here, but its peers hear it";
+        let what = "is unreachable from here, but its peers can reach it";
         (Cause::NodeCutOff, Certainty::Possible, what, remedy)
     };
     let cause = if led.is_some() && cause == Cause::NodeDown { Cause::LeaderDown } else { cause };
@@ -188,13 +184,14 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
 
 /// Returns evidence that neither the diagnosing node nor the given peers hear from a member.
 fn silence_evidence(node: &Node, views: &[(&Node, &PeerView)]) -> Vec<String> {
-    let mut evidence = vec![match node.url.is_empty() {
-        true => "it has never said at which address clients reach it".into(),
-        false => format!("it does not answer at {}", node.url),
+    let mut evidence = vec![if node.url.is_empty() {
+        "it has never advertised a client URL".into()
+    } else {
+        format!("it does not answer at {}", node.url)
     }];
     for (other, peer) in views.iter().filter(|(_, peer)| is_silent(peer)) {
         let seconds = peer.silence_ms as f64 / 1e3;
-        evidence.push(format!("{} has not heard it for {seconds:.1} s", other.name));
+        evidence.push(format!("{} has not heard from it for {seconds:.1} s", other.name));
     }
     evidence
 }
@@ -206,7 +203,7 @@ fn leader_evidence(node: &Node, signals: &Signals) -> Option<String> {
     let mut past = signals.leaders.iter().rev().filter(|change| !change.to.is_empty());
     let present = past.next()?;
     if present.to == node.id {
-        return Some("it was the leader, and none was found since".into());
+        return Some("it was the leader, and no new one has been elected".into());
     }
     let before = past.next()?;
     (before.to == node.id && present.ago_ms <= silence_ms + HANDOVER_MS)
@@ -216,8 +213,9 @@ fn leader_evidence(node: &Node, signals: &Signals) -> Option<String> {
 /// Returns whether a link delivers small messages but drops large ones.
 fn is_mtu_black_hole(nodes: &[Node], a: &Node, b: &Node) -> bool {
     let loses = |at: &Node, of: &Node| {
-        let tells = at.signals.as_ref().zip(of.signals.as_ref());
-        tells.is_some_and(|(signals, _)| peer_view(signals, of).is_some_and(|peer| peer.large_lost))
+        let reports = at.signals.as_ref().zip(of.signals.as_ref());
+        reports
+            .is_some_and(|(signals, _)| peer_view(signals, of).is_some_and(|peer| peer.large_lost))
     };
     // A starved process responds intermittently, whatever the message size.
     (loses(a, b) || loses(b, a)) && !machine::any_starved(nodes)
@@ -236,10 +234,10 @@ pub(crate) fn mtu_black_holes(nodes: &[Node]) -> Vec<Incident> {
             certainty: Certainty::Likely,
             harm: "heartbeats pass, but a large write or a snapshot stalls the link".into(),
             evidence: vec![
-                "a long answer was lost three times, and short ones came in between".into(),
+                "three large responses were lost, while small ones in between arrived".into(),
             ],
             remedy: format!(
-                "give {a}, {b} and the route between them one packet size (MTU), and let ICMP pass; \
+                "use the same MTU on {a}, {b} and the route between them, and allow ICMP; \
                  `ping -M do -s 1400` finds the limit"
             ),
             since_ms: None,
@@ -263,20 +261,22 @@ pub(crate) fn partitions(nodes: &[Node]) -> Vec<Incident> {
             if !silent(of_b) && !silent(of_a) || is_explained {
                 continue;
             }
-            let describe = |who: &Node, whom: &Node, peer: Option<&PeerView>| match peer {
+            let describe = |who: &Node, from: &Node, peer: Option<&PeerView>| match peer {
                 Some(peer) if is_silent(peer) => {
                     let seconds = peer.silence_ms as f64 / 1e3;
-                    format!("{} has not heard {} for {seconds:.1} s", who.name, whom.name)
+                    format!("{} has not heard from {} for {seconds:.1} s", who.name, from.name)
                 }
-                _ => format!("{} hears {}", who.name, whom.name),
+                _ => format!("{} hears {}", who.name, from.name),
             };
             let both = silent(of_b) && silent(of_a);
-            let what = match both {
-                true => format!("{} and {} do not reach each other", a.name, b.name),
-                false => {
-                    let (deaf, other) = if silent(of_b) { (a, b) } else { (b, a) };
-                    format!("{} does not hear {}, though that hears it", deaf.name, other.name)
-                }
+            let what = if both {
+                format!("{} and {} do not reach each other", a.name, b.name)
+            } else {
+                let (receiver, other) = if silent(of_b) { (a, b) } else { (b, a) };
+                format!(
+                    "{} receives nothing from {}, although the other direction works",
+                    receiver.name, other.name
+                )
             };
             found.push(Incident {
                 cause: Cause::LinkCut,
@@ -338,12 +338,14 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
             node: format!("{}-{}", a.name, b.name),
             what: format!("The link between {} and {} is slow", a.name, b.name),
             certainty: Certainty::Certain,
-            harm: "writes wait for it if one of them leads and the third is away".into(),
+            harm: "writes are delayed if one of them is the leader and the quorum needs the other"
+                .into(),
             evidence: vec![
                 format!("a round trip takes {trip:.0} ms"),
                 format!("on other links it takes {baseline:.0} ms at most"),
             ],
-            remedy: "check that route; if it has to be so, raise election-ms on all nodes".into(),
+            remedy: "check that route; if the latency is expected, raise election-ms on all nodes"
+                .into(),
             since_ms: None,
             change: None,
         });
@@ -394,7 +396,7 @@ pub(crate) fn lossy(nodes: &[Node]) -> Vec<Incident> {
         node,
         what,
         certainty: Certainty::Likely,
-        harm: "messages come late: writes take longer, and elections may be held".into(),
+        harm: "messages are delayed: writes take longer, and the leader may change".into(),
         evidence,
         remedy,
         since_ms: None,

@@ -35,7 +35,7 @@ pub(crate) fn dominant_client(nodes: &[(&Node, &Signals)]) -> Option<(Vec<String
     let all = |of: fn(&Signals) -> f64| nodes.iter().map(|(_, s)| of(s)).sum::<f64>();
     let (rate, open) = (all(|s| s.requests), all(|s| s.open));
     let mut clients: BTreeMap<&str, ClientTotals> = BTreeMap::new();
-    for pattern in nodes.iter().flat_map(|(_, signals)| &signals.asks) {
+    for pattern in nodes.iter().flat_map(|(_, signals)| &signals.top_requests) {
         let sum = clients.entry(&pattern.client).or_default();
         sum.rate += pattern.rate;
         sum.in_flight += pattern.open;
@@ -65,24 +65,23 @@ pub(crate) fn dominant_client(nodes: &[(&Node, &Signals)]) -> Option<(Vec<String
         let below = if keys.is_empty() { String::new() } else { format!(" for {keys}") };
         evidence.push(format!("most of that is {call}{below}"));
     }
-    let remedy = format!(
-        "let {client} wait between its requests, read in pages, or watch instead of reading again"
-    );
+    let remedy =
+        format!("make {client} limit its request rate, read in pages, or watch instead of polling");
     Some((evidence, remedy))
 }
 
 /// Reports clients that do not read their watch streams.
 pub(crate) fn slow_watchers(nodes: &[Node]) -> Vec<Incident> {
-    let all =
-        reporting(nodes).flat_map(|(node, signals)| signals.deaf.iter().map(move |d| (node, d)));
+    let all = reporting(nodes)
+        .flat_map(|(node, signals)| signals.stalled_watchers.iter().map(move |d| (node, d)));
     let one = |(node, (client, streams)): (&Node, &(String, u64))| Incident {
         cause: Cause::ClientDoesNotRead,
         node: node.name.clone(),
         what: format!("{client} does not read what {} sends it", node.name),
         certainty: Certainty::Certain,
-        harm: "it learns of changes late; nobody else waits for it".into(),
-        evidence: vec![format!("{streams} of its streams of watches are full")],
-        remedy: format!("look whether {client} hangs, or let it watch fewer keys"),
+        harm: "it receives changes late; other clients are not affected".into(),
+        evidence: vec![format!("{streams} of its watch streams are full")],
+        remedy: format!("check whether {client} hangs, or make it watch fewer keys"),
         since_ms: None,
         change: None,
     };
@@ -100,8 +99,8 @@ fn rates<'a>(all: impl Iterator<Item = &'a ClientPattern>) -> BTreeMap<(&'a str,
 
 /// Reports mass lease expiry, which deletes the attached keys.
 pub(crate) fn expired_leases(nodes: &[Node]) -> Option<Incident> {
-    let ended = reporting(nodes).map(|(_, signals)| signals.leases_ended).max()?;
-    let futile = reporting(nodes).flat_map(|(_, signals)| &signals.vain);
+    let ended = reporting(nodes).map(|(_, signals)| signals.leases_expired).max()?;
+    let futile = reporting(nodes).flat_map(|(_, signals)| &signals.futile_requests);
     let late = rates(futile.filter(|pattern| pattern.call.ends_with("KeepAlive")));
     let late = late.into_iter().max_by(|a, b| a.1.total_cmp(&b.1));
     let harm = "their keys are gone: locks, elections, registrations".into();
@@ -112,14 +111,11 @@ pub(crate) fn expired_leases(nodes: &[Node]) -> Option<Incident> {
             node: client.into(),
             what: format!("{client} loses its leases: it renews them too late"),
             evidence: vec![
-                format!("{ended} leases ended within seconds"),
-                format!(
-                    "{rate:.0} renewals a second come from {client} for leases that have ended"
-                ),
+                format!("{ended} leases expired within seconds"),
+                format!("{rate:.0} renewals per second come from {client} for expired leases"),
             ],
             remedy: format!(
-                "let {client} renew after a third of a lease's time, or grant leases for longer; look \
-                 whether it pauses or is short of processors"
+                "make {client} renew after a third of the TTL, or use a longer TTL; check whether it pauses or is short of CPU"
             ),
             harm,
             certainty,
@@ -129,11 +125,10 @@ pub(crate) fn expired_leases(nodes: &[Node]) -> Option<Incident> {
         None => (ended >= EXPIRIES_MIN).then(|| Incident {
             cause: Cause::LeasesEnded,
             node: String::new(),
-            what: format!("{ended} leases ended within seconds"),
-            evidence: vec!["nobody renewed them in time".into()],
-            remedy:
-                "look for a client that died, or was cut off; if none was, grant leases for longer"
-                    .into(),
+            what: format!("{ended} leases expired within seconds"),
+            evidence: vec!["they were not renewed in time".into()],
+            remedy: "look for a client that died, or was cut off; otherwise use a longer TTL"
+                .into(),
             harm,
             certainty,
             since_ms,
@@ -152,7 +147,7 @@ pub(crate) fn txn_conflicts(nodes: &[Node]) -> Option<Incident> {
                 .filter(|pattern| pattern.call == TXN),
         )
     };
-    let (lost, all) = (of(|signals| &signals.vain), of(|signals| &signals.asks));
+    let (lost, all) = (of(|signals| &signals.futile_requests), of(|signals| &signals.top_requests));
     let mut by_keys: BTreeMap<&str, (f64, f64)> = BTreeMap::new();
     for (kind, rate) in &all {
         let sums = by_keys.entry(kind.1).or_default();
@@ -165,17 +160,16 @@ pub(crate) fn txn_conflicts(nodes: &[Node]) -> Option<Incident> {
     Some(Incident {
         cause: Cause::WritesCollide,
         node: keys.into(),
-        what: format!("Most transactions on {keys} find their condition false"),
+        what: format!("Most transactions on {keys} fail their comparison"),
         certainty: Certainty::Likely,
-        harm: "their clients try again and again, and each try costs the cluster a write".into(),
+        harm: "their clients keep retrying, and each attempt costs the cluster a write".into(),
         evidence: vec![
-            format!("{rate:.0} of {of_all:.0} a second do ({:.0} %)", rate / of_all * 100.0),
+            format!("{rate:.0} of {of_all:.0} per second fail ({:.0} %)", rate / of_all * 100.0),
             format!("{client} sends most of these"),
         ],
-        remedy:
-            "let the clients wait for a random time before they try again, take a lock first, or \
+        remedy: "make the clients retry with random backoff, take a lock first, or \
                  spread their writes over several keys"
-                .into(),
+            .into(),
         since_ms: None,
         change: None,
     })
@@ -185,18 +179,19 @@ pub(crate) fn txn_conflicts(nodes: &[Node]) -> Option<Incident> {
 pub(crate) fn deadlock(nodes: &[Node]) -> Option<Incident> {
     let waits =
         reporting(nodes).map(|(_, signals)| &signals.deadlock).find(|all| !all.is_empty())?;
-    let why = waits.iter().map(|LockWait { who, lock, whom }| match lock {
-        Some(lock) => format!("{who} waits for the lock {lock}, which {whom} holds"),
-        None => format!("{who} waits until {whom} is over"),
+    let why = waits.iter().map(|LockWait { who, lock, awaited }| match lock {
+        Some(lock) => format!("{who} waits for the lock {lock}, which {awaited} holds"),
+        None => format!("{who} waits for the session of {awaited} to end"),
     });
     Some(Incident {
         cause: Cause::Deadlock,
         node: String::new(),
         what: "Holders of locks wait for each other".into(),
         certainty: Certainty::Certain,
-        harm: "none of them goes on, and nobody else gets their locks".into(),
+        harm: "none of them makes progress, and their locks stay held".into(),
         evidence: why.collect(),
-        remedy: "end one of them; and let all take these locks in the same order".into(),
+        remedy: "stop one of them, and make all clients acquire these locks in the same order"
+            .into(),
         since_ms: None,
         change: None,
     })
@@ -211,7 +206,7 @@ mod tests {
         Node { id: name.clone(), name, signals: Some(signals), ..Node::default() }
     }
 
-    fn asks(client: &str, call: &str, rate: f64, open: f64) -> ClientPattern {
+    fn pattern(client: &str, call: &str, rate: f64, open: f64) -> ClientPattern {
         let keys = "/jobs/".into();
         ClientPattern { client: client.into(), call: call.into(), keys, rate, open }
     }
@@ -227,23 +222,26 @@ mod tests {
         let many = Signals {
             requests: 10_000.0,
             open: 8.0,
-            asks: vec![
-                asks("10.0.0.7", "KV/Put", 8_000.0, 6.0),
-                asks("ann@10.0.0.8", "KV/Range", 9.0, 1.0),
+            top_requests: vec![
+                pattern("10.0.0.7", "KV/Put", 8_000.0, 6.0),
+                pattern("ann@10.0.0.8", "KV/Range", 9.0, 1.0),
             ],
             ..Signals::default()
         };
         let wanted = "10.0.0.7 sends 80 % of all requests, 8000 a second, and they take 75 % of the time; \
                       most of that is KV/Put for /jobs/";
         assert_eq!(found(many.clone()).as_deref(), Some(wanted));
-        let long = Signals { asks: vec![asks("10.0.0.7", "KV/Range", 20.0, 7.0)], ..many.clone() };
+        let long = Signals {
+            top_requests: vec![pattern("10.0.0.7", "KV/Range", 20.0, 7.0)],
+            ..many.clone()
+        };
         assert!(found(long).is_some_and(|text| text.contains("they take 88 % of the time")));
-        let none = Signals { asks: vec![asks("10.0.0.7", "KV/Put", 80.0, 0.1)], ..many };
+        let none = Signals { top_requests: vec![pattern("10.0.0.7", "KV/Put", 80.0, 0.1)], ..many };
         assert_eq!(found(none), None);
         let idle = Signals {
             requests: 5.0,
             open: 0.01,
-            asks: vec![asks("10.0.0.7", "KV/Put", 5.0, 0.01)],
+            top_requests: vec![pattern("10.0.0.7", "KV/Put", 5.0, 0.01)],
             ..Signals::default()
         };
         assert_eq!(found(idle), None);
@@ -251,28 +249,34 @@ mod tests {
 
     #[test]
     fn deadlock_evidence_lists_each_wait() {
-        let waits = |who: &str, lock: Option<&str>, whom: &str| LockWait {
+        let waits = |who: &str, lock: Option<&str>, awaited: &str| LockWait {
             who: who.into(),
             lock: lock.map(str::to_owned),
-            whom: whom.into(),
+            awaited: awaited.into(),
         };
         assert_eq!(deadlock(&[node(Signals::default())]), None);
         let circle = vec![waits("db1:7", Some("a"), "db2:8"), waits("db2:8", None, "db1:7")];
         let found = deadlock(&[node(Signals { deadlock: circle, ..Signals::default() })]);
-        let why =
-            ["db1:7 waits for the lock a, which db2:8 holds", "db2:8 waits until db1:7 is over"];
+        let why = [
+            "db1:7 waits for the lock a, which db2:8 holds",
+            "db2:8 waits for the session of db1:7 to end",
+        ];
         assert_eq!(found.map(|incident| incident.evidence), Some(why.map(str::to_owned).to_vec()));
     }
 
     #[test]
     fn client_renewing_expired_leases_is_reported() {
-        let with = |leases_ended| {
+        let with = |leases_expired| {
             let futile = vec![
-                asks("10.0.0.7", "KV/Txn", 90.0, 0.0),
-                asks("ann@10.0.0.8", "Lease/LeaseKeepAlive", 3.0, 0.0),
+                pattern("10.0.0.7", "KV/Txn", 90.0, 0.0),
+                pattern("ann@10.0.0.8", "Lease/LeaseKeepAlive", 3.0, 0.0),
             ];
-            expired_leases(&[node(Signals { leases_ended, vain: futile, ..Signals::default() })])
-                .map(|i| (i.cause, i.node))
+            expired_leases(&[node(Signals {
+                leases_expired,
+                futile_requests: futile,
+                ..Signals::default()
+            })])
+            .map(|i| (i.cause, i.node))
         };
         assert_eq!(with(30), Some((Cause::LeasesRenewedLate, "ann@10.0.0.8".into())));
         // No lease expired recently: the client is renewing one that it lost long ago.
@@ -283,26 +287,29 @@ mod tests {
     fn contention_requires_high_conflict_rate_and_ratio() {
         let with = |lost: f64, all: f64| {
             let at = |client| Signals {
-                asks: vec![asks(client, "KV/Txn", all, 1.0), asks(client, "KV/Range", 900.0, 1.0)],
-                vain: vec![asks(client, "KV/Txn", lost, 0.0)],
+                top_requests: vec![
+                    pattern(client, "KV/Txn", all, 1.0),
+                    pattern(client, "KV/Range", 900.0, 1.0),
+                ],
+                futile_requests: vec![pattern(client, "KV/Txn", lost, 0.0)],
                 ..Signals::default()
             };
             txn_conflicts(&[node(at("10.0.0.7")), node(at("10.0.0.8"))])
                 .map(|i| i.evidence[0].clone())
         };
-        assert_eq!(with(490.0, 500.0).as_deref(), Some("980 of 1000 a second do (98 %)"));
+        assert_eq!(with(490.0, 500.0).as_deref(), Some("980 of 1000 per second fail (98 %)"));
         assert_eq!((with(200.0, 500.0), with(10.0, 10.0)), (None, None));
     }
 
     #[test]
     fn mass_lease_expiry_and_unread_streams_are_reported() {
-        let mut signals = Signals { leases_ended: 99, ..Signals::default() };
+        let mut signals = Signals { leases_expired: 99, ..Signals::default() };
         assert_eq!(expired_leases(&[node(signals.clone())]), None);
-        signals.leases_ended = 4_100;
-        signals.deaf = vec![("10.0.0.8".into(), 2)];
+        signals.leases_expired = 4_100;
+        signals.stalled_watchers = vec![("10.0.0.8".into(), 2)];
         let nodes = [node(signals)];
         assert!(
-            expired_leases(&nodes).is_some_and(|i| i.what == "4100 leases ended within seconds")
+            expired_leases(&nodes).is_some_and(|i| i.what == "4100 leases expired within seconds")
         );
         assert_eq!(slow_watchers(&nodes)[0].what, "10.0.0.8 does not read what n1 sends it");
     }

@@ -7,20 +7,20 @@ use crate::signals::Node;
 
 /// The time the warning stays visible after the member starts.
 const WARNING_TTL_MS: u64 = 3_600_000;
-const REMEDY: &str = "if somebody put a copy of its data back, do not: a member fetches what it lacks from the \
-                      others; if nobody did, look at the disk: it loses what it says is written";
+const REMEDY: &str = "never restore an old copy of a member's data directory, since members catch up from each other; if none was restored, check the disk: it loses synced writes";
 
 /// Reports the members that are not voters yet.
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
-    let learners =
-        reporting(nodes).filter(|(_, signals)| !signals.forgot.is_empty() && !signals.votes);
+    let learners = reporting(nodes)
+        .filter(|(_, signals)| !signals.rebuild_reason.is_empty() && !signals.votes);
     let incident = |(node, signals): (&Node, &crate::Signals)| Incident {
         cause: Cause::PromisesForgotten,
         node: node.name.clone(),
-        what: format!("{} had forgotten what it promised, and is made anew", node.name),
+        what: format!("{} lost acknowledged consensus state and is being rebuilt", node.name),
         certainty: Certainty::Certain,
-        harm: "it has no vote until it has all data: one node less may fail meanwhile".into(),
-        evidence: vec![signals.forgot.clone()],
+        harm: "it cannot vote until it has caught up, so the cluster tolerates one failure fewer"
+            .into(),
+        evidence: vec![signals.rebuild_reason.clone()],
         remedy: REMEDY.into(),
         since_ms: None,
         change: None,
@@ -31,10 +31,10 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
 /// Warns about the members that are voters again.
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let recent = reporting(nodes).filter(|(_, signals)| {
-        !signals.forgot.is_empty() && signals.votes && signals.up_ms < WARNING_TTL_MS
+        !signals.rebuild_reason.is_empty() && signals.votes && signals.up_ms < WARNING_TTL_MS
     });
     let warning = |(node, signals): (&Node, &crate::Signals)| Warning {
-        what: format!("{} was made anew: {}", node.name, signals.forgot),
+        what: format!("{} was rebuilt: {}", node.name, signals.rebuild_reason),
         remedy: REMEDY.into(),
     };
     recent.map(warning).collect()
@@ -47,17 +47,22 @@ mod tests {
 
     #[test]
     fn stale_data_incident_becomes_warning_once_node_votes() {
-        let forgot = "its data are older than what it has promised".to_owned();
+        let rebuild_reason = "its data are older than what it has promised".to_owned();
         let node = |votes, up_ms| {
-            let signals = Signals { forgot: forgot.clone(), votes, up_ms, ..Signals::default() };
+            let signals = Signals {
+                rebuild_reason: rebuild_reason.clone(),
+                votes,
+                up_ms,
+                ..Signals::default()
+            };
             [Node { name: "n2".into(), signals: Some(signals), ..Node::default() }]
         };
         let found = incidents(&node(false, 1_000));
         assert_eq!((found[0].cause, &*found[0].node), (Cause::PromisesForgotten, "n2"));
-        assert_eq!(found[0].evidence, std::slice::from_ref(&forgot));
+        assert_eq!(found[0].evidence, std::slice::from_ref(&rebuild_reason));
         assert_eq!(warnings(&node(false, 1_000)), []);
         assert_eq!(incidents(&node(true, 1_000)), []);
-        assert!(warnings(&node(true, 1_000))[0].what.contains(&forgot));
+        assert!(warnings(&node(true, 1_000))[0].what.contains(&rebuild_reason));
         assert_eq!(warnings(&node(true, WARNING_TTL_MS)), []);
     }
 }

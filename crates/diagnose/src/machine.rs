@@ -70,12 +70,12 @@ fn open_files((node, signals): (&Node, &Signals)) -> Option<Incident> {
         return None;
     }
     let name = &node.name;
-    let what = format!("{name} has nearly all files open that it may have");
-    let harm = "new clients are refused, and it ends when it cannot open its own files";
+    let what = format!("{name} is near its limit of open files");
+    let harm = "new clients are refused, and it exits if it cannot open its own files";
     Some(Incident {
         evidence: vec![format!("{open} of {allowed} files and connections are open")],
         remedy: format!(
-            "see on its machine who has so many connections (`ss -tnp`), and give {name} a higher limit \
+            "check on its machine which client holds the connections (`ss -tnp`), and give {name} a higher limit \
              (LimitNOFILE in its unit, or `ulimit -n`)"
         ),
         ..incident(Cause::OpenFiles, name, what, harm)
@@ -107,20 +107,20 @@ fn cpu(nodes: &[Node]) -> Vec<Incident> {
     let evidence = |(node, signals): &(&Node, &Signals)| {
         let (starved, waits) = (percent(signals.late), percent(signals.cpu_wait));
         format!(
-            "{} runs late {starved} of the time; tasks there wait for a processor {waits}",
+            "{} runs late {starved} of the time; CPU pressure on its machine is {waits}",
             node.name
         )
     };
     if starved.len() > 1 && starved.len() * 2 > reporting(nodes).count() {
         let by_others = starved.iter().all(|(_, signals)| uses_little_cpu(signals));
-        let what = match by_others {
-            true => "Other programs take the nodes' processors",
-            false => "There is more to do than the nodes' processors can",
+        let what = if by_others {
+            "Other programs are using the nodes' CPUs"
+        } else {
+            "The load exceeds the nodes' CPU capacity"
         };
-        let harm = "all requests take long, and elections may be held";
+        let harm = "all requests are slow, and the leader may change";
         let (who, remedy) = load::dominant_client(&reporting(nodes).collect::<Vec<_>>()).filter(|_| !by_others).unwrap_or_else(|| {
-            let remedy = "see `synod top` for what is asked, and what else runs on these machines; or give \
-                          them more processors";
+            let remedy = "check the requests with `synod top`, and what else runs on these machines; or add CPUs";
             (Vec::new(), remedy.into())
         });
         return vec![Incident {
@@ -131,8 +131,8 @@ fn cpu(nodes: &[Node]) -> Vec<Incident> {
     }
     let one = |all: &(&Node, &Signals)| {
         let name = &all.0.name;
-        let what = format!("{name} waits for a processor");
-        let harm = format!("requests by way of {name} take long; if it leads, all writes do");
+        let what = format!("{name} is short of CPU");
+        let harm = format!("requests through {name} are slow; if it is the leader, all writes are");
         // On an idle node, any client would account for all of the request time.
         let who = load::dominant_client(&[*all]).filter(|_| all.1.requests >= load::RATE_MIN);
         let who = who.map_or(Vec::new(), |(who, _)| who);
@@ -157,15 +157,17 @@ fn memory((node, signals): (&Node, &Signals)) -> Option<Incident> {
     Some(Incident {
         certainty: if swaps { Certainty::Certain } else { Certainty::Likely },
         evidence: vec![
-            format!("{} of its memory can be had", percent(part)),
+            format!("{} of its memory is available", percent(part)),
             format!("tasks there wait for memory {} of the time", percent(signals.memory_wait)),
         ],
-        remedy: format!("end what uses the memory of {name}'s machine, or lower cache-bytes there"),
+        remedy: format!(
+            "stop what uses the memory of {name}'s machine, or lower cache-bytes there"
+        ),
         ..incident(
             Cause::ShortOfMemory,
             name,
             format!("{name}'s machine is short of memory"),
-            "it swaps, or ends processes, this node perhaps among them",
+            "it swaps or kills processes, possibly including this node",
         )
     })
 }
@@ -173,17 +175,16 @@ fn memory((node, signals): (&Node, &Signals)) -> Option<Incident> {
 fn stall((node, signals): (&Node, &Signals)) -> Option<Incident> {
     let name = &node.name;
     // CPU starvation also causes occasional stalls.
-    (signals.stood_ms >= STALL_MS && !is_starved(signals)).then(|| Incident {
-        evidence: vec![format!("its whole process did nothing for {:.1} s", signals.stood_ms as f64 / 1e3)],
+    (signals.stall_ms >= STALL_MS && !is_starved(signals)).then(|| Incident {
+        evidence: vec![format!("its whole process was stalled for {:.1} s", signals.stall_ms as f64 / 1e3)],
         remedy: format!(
-            "look who pauses {name} or its machine: a debugger, a snapshot of the virtual machine, its move to \
-             another host"
+            "check what pauses {name} or its machine, such as a debugger, a VM snapshot or a live migration"
         ),
         ..incident(
             Cause::NodeStoodStill,
             name,
-            format!("{name} stood still a moment ago"),
-            "it lost its leadership, if it led, and clients waited",
+            format!("{name} stalled a moment ago"),
+            "clients were delayed, and if it was the leader it lost leadership",
         )
     })
 }
@@ -204,7 +205,7 @@ fn clock_skew(nodes: &[Node]) -> Vec<Incident> {
                 Cause::ClockDiffers,
                 name,
                 format!("{name}'s clock is wrong"),
-                "its samples and log lines have wrong times; certificates may seem to have ended",
+                "its samples and log lines have wrong times; certificates may appear expired",
             )
         })
     };
@@ -223,19 +224,19 @@ fn clocks_back(nodes: &[Node]) -> Option<Incident> {
     let back = clocks_set_back(nodes);
     let longest = back.iter().map(|(_, seconds)| *seconds).max()?;
     let describe = |(name, seconds): &(&str, u64)| {
-        format!("{name}'s is {seconds} s behind the latest time that it has shown")
+        format!("{name}'s is {seconds} s behind its highest earlier reading")
     };
     (back.len() * 2 > reporting(nodes).count()).then(|| Incident {
         evidence: back.iter().map(describe).collect(),
         remedy: format!(
             "check the time service (NTP) that they share. If the new time is right, wait {longest} s: \
-             samples are taken again then"
+             samples are accepted again after that"
         ),
         ..incident(
             Cause::ClocksWentBack,
             "",
             "The nodes' clocks went back".into(),
-            "new samples are refused as too old, so graphs and alerts stand still; keys and leases go on",
+            "new samples are refused as too old, so graphs and alerts are not updated; keys and leases are not affected",
         )
     })
 }
@@ -243,14 +244,15 @@ fn clocks_back(nodes: &[Node]) -> Option<Incident> {
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let starved = reporting(nodes).filter(|(_, signals)| is_starved(signals) && is_idle(nodes));
     let starved = starved.map(|(node, _)| Warning {
-        what: format!("{} waits for a processor, though it has little to do", node.name),
-        remedy: "see what else runs on its machine before more clients come".into(),
+        what: format!("{} is short of CPU, although it is nearly idle", node.name),
+        remedy: "check what else runs on its machine before the load increases".into(),
     });
     // A single clock that went backwards was probably corrected.
     let back = clocks_set_back(nodes).into_iter().filter(|_| clocks_back(nodes).is_none());
     let back = back.map(|(name, seconds)| Warning {
         what: format!("{name}'s clock went back: it refuses new samples for {seconds} s more"),
-        remedy: "wait if its time is right now; the other nodes keep the series meanwhile".into(),
+        remedy: "if its time is now correct, wait; the other nodes keep the series meanwhile"
+            .into(),
     });
     starved.chain(back).collect()
 }
@@ -285,7 +287,7 @@ mod tests {
         };
         let idle = with(0, 0.05);
         assert_eq!((idle.incidents.len(), idle.warnings.len()), (0, 3));
-        assert!(with(100, 0.05).summary.starts_with("Other programs take"));
-        assert!(with(0, 0.9).summary.starts_with("There is more to do"));
+        assert!(with(100, 0.05).summary.starts_with("Other programs are using"));
+        assert!(with(0, 0.9).summary.starts_with("The load exceeds"));
     }
 }

@@ -13,7 +13,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         reporting(nodes).flat_map(|(_, signals)| &signals.exposed_proxies).collect();
     let warning = |address: &String| {
         Warning {
-        what: format!("Whoever reaches the proxy at {address} reaches every service, also those without a route"),
+        what: format!("Anyone who can reach the proxy at {address} can reach every service, including those without a route"),
         remedy: "give that address to `synod proxy --public-listen`, which serves routes only, and keep \
                  `--listen` on loopback"
             .into(),

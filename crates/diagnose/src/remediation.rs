@@ -110,8 +110,8 @@ mod tests {
         let unhealthy = || vec![node(1, 1, 400.0), node(2, 1, 1.0), node(3, 1, 1.0)];
         assert_eq!(to(unhealthy(), "n1"), Some((Cause::SlowDisk, "n3".into())));
         assert_eq!(to(unhealthy(), "n2"), None, "it does not lead");
-        let well = vec![node(1, 1, 1.0), node(2, 1, 1.0), node(3, 1, 1.0)];
-        assert_eq!(to(well, "n1"), None);
+        let healthy = vec![node(1, 1, 1.0), node(2, 1, 1.0), node(3, 1, 1.0)];
+        assert_eq!(to(healthy, "n1"), None);
         let mut cut = unhealthy();
         if let Some(signals) = &mut cut[0].signals {
             signals.peers.iter_mut().for_each(|peer| peer.connected = false);

@@ -29,7 +29,7 @@ fn planned_absence(node: &Node, nodes: &[Node]) -> Option<(&'static str, u64)> {
         return Some(("is starting", starts_ms));
     }
     if let Some(end) = &node.ended {
-        return (end.why == GRACEFUL_STOP).then_some(("was told to stop a moment ago", end.ago_ms));
+        return (end.why == GRACEFUL_STOP).then_some(("was stopped a moment ago", end.ago_ms));
     }
     // After a full shutdown, the first nodes to return know nothing about the others.
     let waits = |(_, signals): (&Node, &Signals)| {
@@ -55,8 +55,8 @@ pub(crate) fn explain_no_leader(nodes: &[Node]) -> bool {
     let elect =
         missing.len() * 2 < nodes.len() && reporting(nodes).any(|(_, s)| has_just_started(s));
     let stops = reporting(nodes).any(|(_, signals)| signals.ends == GRACEFUL_STOP);
-    let all_away = missing.iter().all(|node| is_restarting(node, nodes));
-    elect || all_away && (stops || missing.iter().any(is_recent))
+    let all_restarting = missing.iter().all(|node| is_restarting(node, nodes));
+    elect || all_restarting && (stops || missing.iter().any(is_recent))
 }
 
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
@@ -84,7 +84,7 @@ mod tests {
     #[test]
     fn starting_node_is_not_reported_as_stalled() {
         let with = |starts_ms| {
-            let mut nodes = without_n2(PeerView { mute: true, ..PeerView::default() });
+            let mut nodes = without_n2(PeerView { unresponsive: true, ..PeerView::default() });
             nodes[1].starts_ms = starts_ms;
             first(nodes)
         };
@@ -100,7 +100,7 @@ mod tests {
         ended: Option<NodeExit>,
     ) -> &'static str {
         let mut nodes = cluster();
-        let own = nodes[0].signals.as_mut().expect("it answers");
+        let own = nodes[0].signals.as_mut().expect("the node has signals");
         own.leader.clear();
         own.peers
             .iter_mut()

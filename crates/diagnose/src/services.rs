@@ -159,7 +159,7 @@ fn down_incident(service: &ServiceSummary, dependents: &[&str]) -> Incident {
     let what = format!("The service {name} has no healthy instance");
     let mut evidence = vec![format!("none of {} is healthy", service.instances)];
     if !service.why.is_empty() {
-        evidence.push(format!("one says: {}", service.why));
+        evidence.push(format!("one check reports: {}", service.why));
     }
     Incident { evidence, ..incident(Cause::ServiceDown, name, what, impact(dependents)) }
 }
@@ -171,14 +171,19 @@ const FLAP_REMEDY: &str =
 fn flap_incident(service: &ServiceSummary) -> Incident {
     let name = &service.name;
     let describe = |(instance, times): &(String, u32)| {
-        format!("the check of {instance} has failed {times} times of late, and passed in between")
+        format!("the check of {instance} has failed {times} times recently, and passed in between")
     };
-    let message = (!service.why.is_empty()).then(|| format!("one says: {}", service.why));
-    let what = format!("The check of the service {name} passes and fails in turn");
+    let message = (!service.why.is_empty()).then(|| format!("one check reports: {}", service.why));
+    let what = format!("The check of the service {name} is flapping");
     Incident {
         evidence: service.flapping.iter().take(NAMED_MAX).map(describe).chain(message).collect(),
         remedy: FLAP_REMEDY.into(),
-        ..incident(Cause::CheckFlaps, name, what, "requests for it are refused now and then".into())
+        ..incident(
+            Cause::CheckFlaps,
+            name,
+            what,
+            "requests for it are refused intermittently".into(),
+        )
     }
 }
 
@@ -200,7 +205,7 @@ fn bad_release(service: &ServiceSummary) -> Option<Incident> {
     };
     let mut evidence: Vec<String> = bad.iter().chain(&good).map(counted).collect();
     if !service.why.is_empty() {
-        evidence.push(format!("one says: {}", service.why));
+        evidence.push(format!("one check reports: {}", service.why));
     }
     let what =
         format!("{name} fails with version {}, and not with {}", versions(&bad), versions(&good));
@@ -220,17 +225,15 @@ pub(crate) fn warnings(all: &[ServiceSummary]) -> Vec<Warning> {
     for service in all {
         let name = &service.name;
         if let Some((instance, _)) = service.flapping.first().filter(|_| !service.is_down()) {
-            let what = format!("The check of {instance} of {name} passes and fails in turn");
+            let what = format!("The check of {instance} of {name} is flapping");
             found.push(Warning { what, remedy: FLAP_REMEDY.into() });
         } else if needs.is_root_cause(service)
             && !service.is_down()
             && bad_release(service).is_none()
         {
             let failing = service.instances - service.healthy;
-            let why = match service.why.is_empty() {
-                true => String::new(),
-                false => format!(": {}", service.why),
-            };
+            let why =
+                if service.why.is_empty() { String::new() } else { format!(": {}", service.why) };
             let fail = if failing == 1 { "fails" } else { "fail" };
             found.push(Warning {
                 what: format!("{failing} of {} instances of {name} {fail}{why}", service.instances),

@@ -15,7 +15,8 @@ pub struct Signals {
     /// Whether it is a voter.
     pub votes: bool,
     /// A description of the promises it had lost at startup, which forced a rebuild.
-    pub forgot: String,
+    #[serde(rename = "forgot")]
+    pub rebuild_reason: String,
     /// The last applied log index.
     pub applied: u64,
     /// The local keyspace revision.
@@ -37,7 +38,8 @@ pub struct Signals {
     /// The lateness of the core's ticks as a fraction of time, a measure of CPU starvation.
     pub late: f64,
     /// The longest stall of the whole process, ms.
-    pub stood_ms: u64,
+    #[serde(rename = "stood_ms")]
+    pub stall_ms: u64,
     /// Available and total memory, bytes.
     pub memory: Option<(u64, u64)>,
     /// Memory pressure: the fraction of time some task waited for memory.
@@ -83,7 +85,8 @@ pub struct Signals {
     /// See `used_bytes`.
     pub quota_bytes: u64,
     /// The earliest expiry of its certificates as Unix time, s; 0 if it has none.
-    pub certificate_ends_s: i64,
+    #[serde(rename = "certificate_ends_s")]
+    pub certificate_expiry_s: i64,
     /// The election timeout, ms; 0 if not reported.
     pub election_ms: u64,
     /// Client requests per second, and the mean number in flight.
@@ -91,19 +94,24 @@ pub struct Signals {
     /// See `requests`.
     pub open: f64,
     /// The heaviest request patterns.
-    pub asks: Vec<ClientPattern>,
+    #[serde(rename = "asks")]
+    pub top_requests: Vec<ClientPattern>,
     /// The heaviest futile request patterns: renewals of expired leases, and writes whose condition
     /// fails.
-    pub vain: Vec<ClientPattern>,
+    #[serde(rename = "vain")]
+    pub futile_requests: Vec<ClientPattern>,
     /// Clients that do not read their watch streams, each with its stream count.
-    pub deaf: Vec<(String, u64)>,
+    #[serde(rename = "deaf")]
+    pub stalled_watchers: Vec<(String, u64)>,
     /// Its clients' mistakes.
-    pub mistakes: ClientErrors,
+    #[serde(rename = "mistakes")]
+    pub client_errors: ClientErrors,
     /// Its time series statistics, if it is close to the series limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub series: Option<SeriesUsage>,
     /// The number of expired leases.
-    pub leases_ended: u64,
+    #[serde(rename = "leases_ended")]
+    pub leases_expired: u64,
     /// Its view of the other members.
     pub peers: Vec<PeerView>,
     /// Observed leader changes, oldest first.
@@ -196,7 +204,8 @@ pub struct ZooKeeperSignals {
     /// Clients that reconnected to an expired session, with counts.
     pub expired: Vec<(String, u64)>,
     /// Clients that requested an unimplemented feature, with the feature.
-    pub not_built: Vec<(String, String)>,
+    #[serde(rename = "not_built")]
+    pub unsupported: Vec<(String, String)>,
     /// Clients that presented no user certificate.
     pub unknown: Vec<String>,
 }
@@ -210,7 +219,8 @@ pub struct LockWait {
     /// The awaited lock; `None` if it waits for the other session to end.
     pub lock: Option<String>,
     /// The session that holds the lock or must end first.
-    pub whom: String,
+    #[serde(rename = "whom")]
+    pub awaited: String,
 }
 
 /// A node's replica of a cell other than the first.
@@ -232,15 +242,19 @@ pub struct JobSignals {
     /// Nodes that accept jobs.
     pub nodes: u64,
     /// Whether a scheduler is active.
-    pub placed: bool,
+    #[serde(rename = "placed")]
+    pub has_scheduler: bool,
     /// Pending tasks.
     pub waiting: u64,
     /// The wait time of the oldest pending task, s.
-    pub waits_s: u64,
+    #[serde(rename = "waits_s")]
+    pub oldest_wait_s: u64,
     /// The first few unschedulable jobs, each with the reason.
-    pub hopeless: Vec<(String, String)>,
+    #[serde(rename = "hopeless")]
+    pub unschedulable: Vec<(String, String)>,
     /// Pending tasks in all unschedulable jobs.
-    pub hopeless_tasks: u64,
+    #[serde(rename = "hopeless_tasks")]
+    pub unschedulable_tasks: u64,
     /// Services with a crash-looping or unhealthy instance, each with a description.
     pub crashing: Vec<(String, String)>,
     /// The unschedulable or crashing services that have no healthy instance.
@@ -284,9 +298,11 @@ pub struct PeerView {
     /// Whether the last connection attempt was refused.
     pub refused: bool,
     /// Whether the last connection was accepted, but the process never responded.
-    pub mute: bool,
+    #[serde(rename = "mute")]
+    pub unresponsive: bool,
     /// Whether a different member answered the last connection attempt.
-    pub another: bool,
+    #[serde(rename = "another")]
+    pub wrong_member: bool,
     /// Whether its small responses arrive while large ones are lost.
     pub large_lost: bool,
     /// The mean round trip to the peer process, ms; 0 if unknown.
@@ -302,7 +318,8 @@ pub struct PeerView {
     /// The time since it was last heard, ms.
     pub silence_ms: u64,
     /// Whether it is running without its data and asking to rejoin.
-    pub returns: bool,
+    #[serde(rename = "returns")]
+    pub rejoining: bool,
 }
 
 /// A change of leader.
@@ -337,7 +354,8 @@ pub struct Node {
     pub ended: Option<NodeExit>,
     /// The ID of a different member that answered at its address.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub instead: String,
+    #[serde(rename = "instead")]
+    pub answered_by: String,
     /// The time its peer port has been open while its client port is not yet, ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub starts_ms: Option<u64>,

@@ -105,9 +105,10 @@ fn incident(verdict: &ServiceVerdict, machine: Option<&Incident>) -> Incident {
         cause: Cause::ClientsSuffer,
         node: origin.clone(),
         what: verdict.summary.clone(),
-        certainty: match verdict.is_probable && machine.is_none() {
-            true => Certainty::Likely,
-            false => Certainty::Possible,
+        certainty: if verdict.is_probable && machine.is_none() {
+            Certainty::Likely
+        } else {
+            Certainty::Possible
         },
         harm: verdict.harm.clone(),
         evidence,
@@ -196,7 +197,7 @@ mod tests {
             requests: 152,
             failed: 164,
         });
-        nodes[0].signals.as_mut().expect("it answers").jobs.failing = failing.into();
+        nodes[0].signals.as_mut().expect("the node has signals").jobs.failing = failing.into();
         let found = analyze_with(nodes, &services(1), &web_suffers_from_db());
         assert!(found.summary.starts_with("Requests to web fail"), "{}", found.summary);
         let all = found.incidents;
@@ -218,7 +219,7 @@ mod tests {
     #[test]
     fn machine_rules_speak_first() {
         let mut nodes = cluster();
-        nodes[1].signals.as_mut().expect("it answers").write_ms = 480.0;
+        nodes[1].signals.as_mut().expect("the node has signals").write_ms = 480.0;
         let all = analyze_with(nodes, &[], &web_suffers_from_db()).incidents;
         assert_eq!(causes(&all), [(Cause::SlowDisk, "n2"), (Cause::ClientsSuffer, "db")]);
         assert_eq!(all[1].certainty, Certainty::Possible);

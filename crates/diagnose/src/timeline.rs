@@ -65,7 +65,8 @@ pub struct ChangeEvent {
     /// The kind of change.
     pub kind: ChangeKind,
     /// The name of the changed object.
-    pub thing: String,
+    #[serde(rename = "thing")]
+    pub object: String,
     /// A one-sentence description.
     pub what: String,
 }
@@ -74,7 +75,7 @@ impl ChangeEvent {
     /// Returns whether this is the first appearance of a service or deployment.
     pub(crate) fn is_first_release(&self) -> bool {
         matches!(self.kind, ChangeKind::Service | ChangeKind::Deployment)
-            && self.what.starts_with(&format!("{:?} {} is new", self.kind, self.thing))
+            && self.what.starts_with(&format!("{:?} {} is new", self.kind, self.object))
     }
 }
 
@@ -84,7 +85,8 @@ impl ChangeEvent {
 struct NodeBaseline {
     started_ms: u64,
     version: String,
-    certificate_ends_s: i64,
+    #[serde(rename = "certificate_ends_s")]
+    certificate_expiry_s: i64,
     /// The wall clock minus the uptime.
     zero_ms: u64,
     stopped: bool,
@@ -96,7 +98,8 @@ struct NodeBaseline {
 pub struct Timeline {
     /// In order of detection.
     changes: Vec<ChangeEvent>,
-    things: BTreeMap<ChangeKind, BTreeMap<String, String>>,
+    #[serde(rename = "things")]
+    objects: BTreeMap<ChangeKind, BTreeMap<String, String>>,
     nodes: BTreeMap<String, NodeBaseline>,
     leader: String,
     /// The time each load was last seen.
@@ -136,25 +139,25 @@ impl Timeline {
             let oldest = self.changes.iter().position(|change| Some(change.kind) == most);
             self.changes.remove(oldest.unwrap_or_default());
         }
-        self.changes.push(ChangeEvent { at_ms, kind, thing: object.into(), what });
+        self.changes.push(ChangeEvent { at_ms, kind, object: object.into(), what });
         self.unsaved = true;
     }
 
     /// Records the changes in all objects of a kind, given as pairs of name and state description.
     pub fn observe_objects(&mut self, at_ms: u64, kind: ChangeKind, now: Vec<(String, String)>) {
         let now: BTreeMap<String, String> = now.into_iter().take(OBJECTS_MAX).collect();
-        let Some(previous) = self.things.insert(kind, now.clone()) else {
+        let Some(previous) = self.objects.insert(kind, now.clone()) else {
             self.unsaved = true;
             return;
         };
         let noun = format!("{kind:?}");
         // At the limit, objects enter and leave the tracked set without changing.
-        let is_whole = now.len().max(previous.len()) < OBJECTS_MAX;
+        let is_complete = now.len().max(previous.len()) < OBJECTS_MAX;
         for (object, state) in &now {
             let name = format!("{noun} {object}");
             let name = name.trim_end();
             let what = match previous.get(object) {
-                None if !is_whole => continue,
+                None if !is_complete => continue,
                 None if state.is_empty() => format!("{name} is new"),
                 None => format!("{name} is new: {state}"),
                 Some(before) if before == state => continue,
@@ -166,7 +169,7 @@ impl Timeline {
         }
         // A service that lost its instances is a fault, not a deliberate change.
         let gone = previous.keys().filter(|object| !now.contains_key(*object));
-        for object in gone.filter(|_| is_whole && kind != ChangeKind::Service) {
+        for object in gone.filter(|_| is_complete && kind != ChangeKind::Service) {
             self.record(at_ms, kind, object, format!("{noun} {object} was removed"));
         }
     }
@@ -180,7 +183,7 @@ impl Timeline {
                     if end.why == GRACEFUL_STOP && !previous.stopped =>
                 {
                     previous.stopped = true;
-                    let what = format!("{} was told to stop", node.name);
+                    let what = format!("{} was stopped", node.name);
                     self.record(
                         at_ms.saturating_sub(end.ago_ms),
                         ChangeKind::Stop,
@@ -212,7 +215,7 @@ impl Timeline {
         let now = NodeBaseline {
             started_ms: signals.started_ms,
             version: signals.version.clone(),
-            certificate_ends_s: signals.certificate_ends_s,
+            certificate_expiry_s: signals.certificate_expiry_s,
             zero_ms: signals.clock_ms.saturating_sub(signals.up_ms),
             stopped: false,
         };
@@ -242,21 +245,21 @@ impl Timeline {
                 format!("{name} runs {} instead of {}", now.version, previous.version),
             );
         }
-        if now.certificate_ends_s != previous.certificate_ends_s {
-            let left_s = now.certificate_ends_s - (signals.clock_ms / 1_000) as i64;
-            let which = match (now.certificate_ends_s, left_s) {
-                (0, _) => "no certificate any more".into(),
-                (_, ..=0) => "another certificate, which has ended".into(),
-                _ => format!("another certificate, good for {} days", left_s / 86_400),
+        if now.certificate_expiry_s != previous.certificate_expiry_s {
+            let left_s = now.certificate_expiry_s - (signals.clock_ms / 1_000) as i64;
+            let which = match (now.certificate_expiry_s, left_s) {
+                (0, _) => "no certificate".into(),
+                (_, ..=0) => "a new certificate, which has expired".into(),
+                _ => format!("a new certificate, valid for {} days", left_s / 86_400),
             };
-            note(ChangeKind::Certificate, format!("{name} shows {which}"));
+            note(ChangeKind::Certificate, format!("{name} presents {which}"));
         }
     }
 
     /// Records new request patterns, which reveal a new client program or key layout.
     fn observe_clients(&mut self, at_ms: u64, nodes: &[Node]) {
         self.loads.retain(|_, seen| at_ms.abs_diff(*seen) < LOAD_TTL_MS);
-        let all = reporting(nodes).flat_map(|(_, signals)| &signals.asks);
+        let all = reporting(nodes).flat_map(|(_, signals)| &signals.top_requests);
         for pattern in all.filter(|pattern| pattern.rate >= LOAD_RATE) {
             let keys = if pattern.keys.is_empty() {
                 String::new()
@@ -304,14 +307,14 @@ mod tests {
     fn node_signals_produce_each_change_once() {
         let (mut timeline, mut nodes) = (Timeline::default(), cluster());
         timeline.observe_nodes(1_000, &nodes);
-        let before = nodes[1].signals.take().expect("it answers");
+        let before = nodes[1].signals.take().expect("the node has signals");
         nodes[1].ended = Some(NodeExit { why: GRACEFUL_STOP.into(), ago_ms: 500 });
         (2..4).for_each(|s| timeline.observe_nodes(s * 1_000, &nodes));
         nodes[1].signals = Some(Signals {
             started_ms: 7,
             up_ms: 800,
             new_settings: vec!["election-ms 100 (before: 1000)".into()],
-            asks: vec![ClientPattern {
+            top_requests: vec![ClientPattern {
                 client: "a".into(),
                 call: "KV/Put".into(),
                 rate: 90.0,
@@ -319,10 +322,10 @@ mod tests {
             }],
             ..before
         });
-        nodes[2].signals.as_mut().expect("it answers").clock_ms = 37_000;
+        nodes[2].signals.as_mut().expect("the node has signals").clock_ms = 37_000;
         (5..7).for_each(|s| timeline.observe_nodes(s * 1_000, &nodes));
         let all = [
-            "n2 was told to stop",
+            "n2 was stopped",
             "n2 started",
             "n2 started with election-ms 100 (before: 1000)",
             "n3's clock jumped 37 s forward",

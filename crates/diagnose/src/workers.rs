@@ -102,7 +102,7 @@ fn full(name: &str, for_s: u64, count: u64) -> Incident {
         harm: "it gets no new tasks, and the output of those that it runs is lost".into(),
         evidence,
         remedy: format!(
-            "free space on the disk with {name}'s data directory; it then takes tasks again by itself"
+            "free space on the disk with {name}'s data directory; it then accepts tasks again automatically"
         ),
         since_ms: None,
         change: None,

@@ -19,8 +19,7 @@ fn expired(nodes: &[Node]) -> BTreeMap<&str, u64> {
 
 fn session_remedy(client: &str) -> String {
     format!(
-        "look whether the program at {client} pauses, to collect garbage say, or loses its network; or give it a \
-         longer session time-out, up to 40 s"
+        "check whether the program at {client} pauses (for example for garbage collection) or loses its network; or give it a longer session timeout, up to 40 s"
     )
 }
 
@@ -33,7 +32,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         certainty: Certainty::Certain,
         harm: "programs that start now, or have lost their sessions, cannot work".into(),
         evidence: vec![signals.zookeeper.no_session.clone()],
-        remedy: "remove that cause: the clients try again by themselves".into(),
+        remedy: "fix that cause; the clients retry automatically".into(),
         since_ms: None,
         change: None,
     });
@@ -41,10 +40,11 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     let lost = losing.map(|(client, count)| Incident {
         cause: Cause::ZookeeperSessionsLost,
         node: client.into(),
-        what: format!("{client} loses its ZooKeeper sessions again and again"),
+        what: format!("{client} repeatedly loses its ZooKeeper session"),
         certainty: Certainty::Certain,
-        harm: "its ephemeral nodes go each time, and its locks and offices with them".into(),
-        evidence: vec![format!("{count} times it came back when its session was over")],
+        harm: "its ephemeral nodes are deleted each time, so it loses its locks and leaderships"
+            .into(),
+        evidence: vec![format!("it reconnected {count} times after its session had expired")],
         remedy: session_remedy(client),
         since_ms: None,
         change: None,
@@ -59,20 +59,20 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         what: format!("{client} has lost a ZooKeeper session"),
         remedy: session_remedy(client),
     });
-    let not_built: BTreeSet<_> = all().flat_map(|of| &of.not_built).collect();
-    let not_built = not_built.into_iter().map(|(client, what)| Warning {
-        what: format!("The ZooKeeper client at {client} asks for what is not built: {what}"),
+    let unsupported: BTreeSet<_> = all().flat_map(|of| &of.unsupported).collect();
+    let unsupported = unsupported.into_iter().map(|(client, what)| Warning {
+        what: format!("The ZooKeeper client at {client} requests an unsupported feature: {what}"),
         remedy: "turn that off in its settings; the manual's page \"ZooKeeper\" lists what works"
             .into(),
     });
     let unknown: BTreeSet<_> = all().flat_map(|of| &of.unknown).collect();
     let unknown = unknown.into_iter().map(|client| Warning {
         what: format!(
-            "The ZooKeeper client at {client} is refused: it shows no certificate of a user"
+            "The ZooKeeper client at {client} is refused: it presents no user certificate"
         ),
-        remedy: "give it one, which `synod certificate` makes, and have it speak TLS".into(),
+        remedy: "create one with `synod certificate`, and configure the client for TLS".into(),
     });
-    once.chain(not_built).chain(unknown).collect()
+    once.chain(unsupported).chain(unknown).collect()
 }
 
 #[cfg(test)]
@@ -89,8 +89,8 @@ mod tests {
     fn client_session_expiries_are_summed_across_nodes() {
         let at = |name| {
             let expired = vec![("10.0.0.7".into(), 2)];
-            let not_built = vec![("10.0.0.8".into(), "sasl".into())];
-            node(name, ZooKeeperSignals { expired, not_built, ..ZooKeeperSignals::default() })
+            let unsupported = vec![("10.0.0.8".into(), "sasl".into())];
+            node(name, ZooKeeperSignals { expired, unsupported, ..ZooKeeperSignals::default() })
         };
         let (one, both) = ([at("n1")], [at("n1"), at("n2")]);
         assert_eq!((incidents(&one).len(), warnings(&one).len()), (0, 2));

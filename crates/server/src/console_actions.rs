@@ -82,7 +82,8 @@ impl ConsoleActions {
     async fn execute(&self, request: Request, caller: Caller) -> Result<(), (StatusCode, String)> {
         let action = action_name(&request).to_owned();
         if action != "lead" && !JOB_ACTIONS.contains(&&*action) {
-            let why = format!("{action:?} is no action: say lead, {}", JOB_ACTIONS.join(", "));
+            let why =
+                format!("unknown action {action:?}: expected lead, {}", JOB_ACTIONS.join(", "));
             return Err((StatusCode::NOT_FOUND, why));
         }
         if request.method() != Method::POST || !request.headers().contains_key(CSRF_HEADER) {
@@ -92,14 +93,20 @@ impl ConsoleActions {
             ));
         }
         let name = synod_console::query_param(&request, "name");
-        let name = name.ok_or((StatusCode::BAD_REQUEST, "say ?name= of the job or node".into()))?;
+        let name = name.ok_or((
+            StatusCode::BAD_REQUEST,
+            "missing the parameter name, with the name of the job or node".into(),
+        ))?;
         let done = async {
             match &*action {
                 "lead" => self.transfer_leadership(&name).await,
                 _ => self.run_job_action(&action, &name, caller.clone()).await,
             }
         };
-        let late = |_| "the cluster has not answered in time: it may or may not be done".to_owned();
+        let late = |_| {
+            "timed out waiting for the cluster: the action may or may not have taken effect"
+                .to_owned()
+        };
         let done = tokio::time::timeout(ACTION_TIMEOUT, done).await;
         let done = done.map_err(|e| (StatusCode::SERVICE_UNAVAILABLE, late(e)))?;
         done.map_err(|why| (StatusCode::CONFLICT, why))?;
@@ -110,7 +117,7 @@ impl ConsoleActions {
             address = %caller.address.ip(),
             method = action,
             key = name,
-            "somebody acted from the console"
+            "console action"
         );
         Ok(())
     }
@@ -135,7 +142,8 @@ impl ConsoleActions {
         let to = members.values().find(|member| member.name == name);
         let to = to.ok_or_else(|| format!("no member is called {name:?}"))?;
         let leader = self.handle.leader().and_then(|id| members.get(&id));
-        let url = leader.and_then(|leader| leader.client_urls.first()).ok_or("no member leads")?;
+        let url =
+            leader.and_then(|leader| leader.client_urls.first()).ok_or("there is no leader")?;
         let url = format!("{}/v3/maintenance/transfer-leadership", url.trim_end_matches('/'));
         let body = json!({"targetID": to.id.0.to_string()}).to_string();
         let request = http::Request::post(url).body(body.into()).map_err(|e| e.to_string())?;
@@ -145,10 +153,10 @@ impl ConsoleActions {
         if response.status().is_success() {
             return Ok(());
         }
-        let told: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
+        let body: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
         Err(format!(
-            "the leader refuses: {}",
-            told["message"].as_str().unwrap_or("it gives no reason")
+            "the leader refused: {}",
+            body["message"].as_str().unwrap_or("no reason given")
         ))
     }
 }

@@ -46,7 +46,7 @@ pub fn signals(server: &Server) -> ZooKeeperSignals {
     for (client, trouble, count) in troubles.recent() {
         match trouble {
             ClientProblem::Unsupported(what) => {
-                report.not_built.push((client.to_string(), what.into()))
+                report.unsupported.push((client.to_string(), what.into()))
             }
             ClientProblem::Unauthenticated => report.unknown.push(client.to_string()),
             ClientProblem::Expired => report.expired.push((client.to_string(), count)),

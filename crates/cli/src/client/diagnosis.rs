@@ -70,7 +70,7 @@ pub(super) struct WarningView {
     pub remedy: String,
 }
 
-/// A [`synod_diagnose::Changed`].
+/// A [`synod_diagnose::ChangeEvent`].
 #[derive(Deserialize)]
 pub(super) struct ChangeView {
     pub at_ms: Option<u64>,
@@ -90,7 +90,8 @@ pub(super) struct NodeView {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct SignalsView {
-    pub asks: Vec<RequestPattern>,
+    #[serde(rename = "asks")]
+    pub top_requests: Vec<RequestPattern>,
 }
 
 /// A [`synod_diagnose::ClientPattern`].
@@ -114,7 +115,7 @@ mod tests {
 
     #[test]
     fn reads_what_this_release_writes() {
-        let asks = ClientPattern {
+        let pattern = ClientPattern {
             client: "ann".into(),
             rate: 2.5,
             open: 1.5,
@@ -122,14 +123,18 @@ mod tests {
         };
         let node = |name: &str| Node { id: name.into(), name: name.into(), ..Node::default() };
         let mut nodes = vec![node("n1"), node("n2"), node("n3")];
-        nodes[0].signals = Some(Signals { asks: vec![asks.clone()], ..Signals::default() });
+        nodes[0].signals =
+            Some(Signals { top_requests: vec![pattern.clone()], ..Signals::default() });
         let written = analyze(nodes, &[]);
         let read = DiagnosisView::parse(&json!(written)).expect("a diagnosis");
         assert_eq!(read.summary, written.summary);
         assert!(read.lacks_quorum(), "{}", read.summary);
         assert_eq!(read.incidents[0].remedy, written.incidents[0].remedy);
         assert_eq!(read.reporting_nodes(), 1);
-        assert_eq!(json!(read.nodes[0].signals.as_ref().expect("signals").asks), json!([asks]));
+        assert_eq!(
+            json!(read.nodes[0].signals.as_ref().expect("signals").top_requests),
+            json!([pattern])
+        );
     }
 
     #[test]

@@ -79,10 +79,9 @@ fn parse_time(text: &str) -> Result<u64, String> {
         Err(_) => humantime::parse_rfc3339_weak(text.trim_end_matches(" UTC")).ok(),
     };
     if at.is_some_and(|at| at > now + MAX_CLOCK_SKEW) {
-        return Err(format!("{text:?} is still to come"));
+        return Err(format!("{text:?} is in the future"));
     }
-    let bad =
-        || format!("{text:?} is neither a time (2026-01-31T14:00:00Z) nor how long ago (10m)");
+    let bad = || format!("{text:?} is neither a timestamp (2026-01-31T14:00:00Z) nor an age (10m)");
     at.map(unix_ms).ok_or_else(bad)
 }
 
@@ -107,7 +106,12 @@ async fn fetch_with_exit_code(connect: &ConnectArgs, path: &str) -> Result<Value
         };
     let silent = match get_hedged(connect, path, take).await {
         Ok((_, Ok(text))) => {
-            let no_json = |_| (EXIT_FINDINGS, "this is no Synod: it has no diagnosis".into());
+            let no_json = |_| {
+                (
+                    EXIT_FINDINGS,
+                    "the endpoint is not a Synod node: its response is not a diagnosis".into(),
+                )
+            };
             let diagnosis = serde_json::from_str(&text).map_err(no_json)?;
             return Ok(widest_diagnosis(connect, path, diagnosis).await);
         }
@@ -115,11 +119,14 @@ async fn fetch_with_exit_code(connect: &ConnectArgs, path: &str) -> Result<Value
         Err(silent) => silent.into_iter().map(|reason| format!("  {reason}")).collect::<Vec<_>>(),
     };
     if !silent.is_empty() && silent.iter().all(|reason| reason.contains("HTTP status")) {
-        return Err((EXIT_UNAVAILABLE, format!("no node can say that:\n{}", silent.join("\n"))));
+        return Err((
+            EXIT_UNAVAILABLE,
+            format!("the request failed on every node:\n{}", silent.join("\n")),
+        ));
     }
     let reason = format!(
-        "no node answers, so none can say what is wrong:\n{}\nstart one of them, name others with \
-         --endpoints, or read what a node noted with `synod explain --data-dir DIR`",
+        "no node answers, so there is no diagnosis:\n{}\nstart one of them, name others with \
+         --endpoints, or read a node's recording with `synod explain --data-dir DIR`",
         silent.join("\n")
     );
     Err((EXIT_UNAVAILABLE, reason))
@@ -151,9 +158,13 @@ impl ExplainArgs {
     /// Runs the command.
     pub(crate) async fn run(self) -> Outcome {
         if let Some(kind) = self.about.first() {
-            let list = if kind == "job" { "; `synod job list` has the names" } else { "" };
+            let list = if kind == "job" { "; `synod job list` shows the names" } else { "" };
             let name = |what: &str| {
-                let missing = || format!("say which {kind}: `synod explain {kind} {what}`{list}");
+                let missing = || {
+                    format!(
+                        "missing the {kind} to explain: use `synod explain {kind} {what}`{list}"
+                    )
+                };
                 self.about.get(1).ok_or_else(missing)
             };
             let connect = &self.connect;
@@ -164,7 +175,7 @@ impl ExplainArgs {
                     super::explain_request::explain(connect, &self.proxy, name("ID")?).await
                 }
                 "txn" => super::txn::explain(connect, name("ID")?).await,
-                _ => Err(format!("{kind:?} cannot be explained: say job, object, request or txn")),
+                _ => Err(format!("cannot explain {kind:?}: expected job, object, request or txn")),
             };
         }
         let diagnosis = match (&self.data_dir, self.at) {
@@ -216,12 +227,12 @@ impl DoctorArgs {
 
 /// Returns the recorder directory within a node's data directory.
 fn recorder_dir(dir: &Path) -> Outcome<PathBuf> {
-    let folder = dir.join("recorder");
-    match folder.metadata() {
-        Ok(_) => Ok(folder),
+    let recorder = dir.join("recorder");
+    match recorder.metadata() {
+        Ok(_) => Ok(recorder),
         Err(e) => Err(format!(
             "{}: {e}; is {} the data directory of a node?",
-            folder.display(),
+            recorder.display(),
             dir.display()
         )),
     }
@@ -229,21 +240,21 @@ fn recorder_dir(dir: &Path) -> Outcome<PathBuf> {
 
 /// Diagnoses a node's records up to `until_ms`. Adds the exit reason if they are the last.
 fn diagnose_records(dir: &Path, until_ms: u64) -> Outcome<Value> {
-    let folder = recorder_dir(dir)?;
-    let all =
-        synod_diagnose_recorder::read(&folder).map_err(|e| format!("{}: {e}", folder.display()))?;
+    let recorder = recorder_dir(dir)?;
+    let all = synod_diagnose_recorder::read(&recorder)
+        .map_err(|e| format!("{}: {e}", recorder.display()))?;
     let until = all.iter().take_while(|record| record.at_ms <= until_ms);
     let read =
         |bytes: &[u8]| serde_json::from_slice::<ClusterRecord>(bytes).map_err(|e| e.to_string());
     let records = until.map(|record| read(&record.bytes)).collect::<Outcome<Vec<_>>>()?;
     let Some(last) = records.last() else {
-        return Err(format!("{} has no record of that time", folder.display()));
+        return Err(format!("{} has no record of that time", recorder.display()));
     };
     let is_end = records.len() == all.len();
     if !is_end && until_ms.saturating_sub(last.at_ms) > GAP_MS {
         let last = format_date(last.at_ms);
         return Err(format!(
-            "the node noted nothing then: it did not run. --at '{last}' is before that"
+            "the node was not running at that time; its last earlier record is --at '{last}'"
         ));
     }
     let last_report = records.iter().rev().find(|record| !record.nodes.is_empty());
@@ -256,14 +267,14 @@ fn diagnose_records(dir: &Path, until_ms: u64) -> Outcome<Value> {
     events.reverse();
     let findings = last_report.map(|record| record.findings.clone()).unwrap_or_default();
     let mut diagnosis = analyze_with(nodes, &services, &findings);
-    load_timeline(&folder).attach_suspects(&mut diagnosis, last.at_ms);
+    load_timeline(&recorder).attach_suspects(&mut diagnosis, last.at_ms);
     let mut diagnosis = serde_json::json!(diagnosis);
     diagnosis["by"] = last.by.clone().into();
     diagnosis["at_ms"] = last.at_ms.into();
     diagnosis["events"] = serde_json::json!(events);
     if is_end {
         diagnosis["end"] = match &last.end[..] {
-            "" => "nothing: it still runs, or was killed, or lost power".into(),
+            "" => "unknown: it is still running, was killed, or lost power".into(),
             end => end.into(),
         };
     }
@@ -281,7 +292,7 @@ fn format_timeline(all: Value) -> Outcome<String> {
         serde_json::from_value(all).map_err(|e| format!("cannot read the changes: {e}"))?;
     let lines: String =
         all.iter().rev().filter_map(format_change).map(|line| line + "\n").collect();
-    Ok(if lines.is_empty() { "no change was seen\n".into() } else { lines })
+    Ok(if lines.is_empty() { "no changes were recorded\n".into() } else { lines })
 }
 
 /// Formats a diagnosis as text. Names and reasons are untrusted, so they are escaped.
@@ -292,12 +303,12 @@ fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> String {
         match (&diagnosis.by, &diagnosis.end) {
             (Some(by), Some(end)) => {
                 out += &format!(
-                    ", the last that {} noted. Why it ended: {}",
+                    ", the last record of {}. Exit reason: {}",
                     printable(by),
                     printable(end)
                 );
             }
-            (Some(by), None) => out += &format!(", as {} noted", printable(by)),
+            (Some(by), None) => out += &format!(", as recorded by {}", printable(by)),
             _ => {}
         }
         out += "\n\n";
@@ -339,7 +350,7 @@ fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> String {
         out += &format!("  {}\n", printable(figure));
     }
     for (kind, count) in counts.into_iter().filter(|(_, count)| *count > per_cause) {
-        out += &format!("\nThese are {per_cause} of {count} {kind}. `--output json` has all.\n");
+        out += &format!("\nShowing {per_cause} of {count} {kind}. `--output json` has all.\n");
     }
     for (i, (at, event)) in diagnosis.events.iter().enumerate() {
         if i == 0 {
@@ -388,7 +399,7 @@ mod tests {
     fn time_argument_is_absolute_or_relative() {
         assert_eq!(parse_time("2026-01-31T14:00:00Z"), Ok(1_769_868_000_000));
         assert_eq!(parse_time("2026-01-31 14:00:00 UTC"), Ok(1_769_868_000_000));
-        assert!(parse_time("9999-01-01 00:00:00").expect_err("later").contains("still to come"));
+        assert!(parse_time("9999-01-01 00:00:00").expect_err("later").contains("in the future"));
         let ago = unix_ms(SystemTime::now()) - parse_time("10m").expect("a time");
         assert!((600_000..660_000).contains(&ago));
         assert!(parse_time("yesterday").is_err());
@@ -397,15 +408,15 @@ mod tests {
 
     #[test]
     fn stopped_node_is_explained_from_its_recorder_files() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         assert!(
             diagnose_records(dir.path(), u64::MAX).expect_err("none").contains("data directory")
         );
-        let folder = dir.path().join("recorder");
-        let mut recorder = synod_diagnose_recorder::Recorder::open(&folder, 0).expect("a record");
+        let recorder = dir.path().join("recorder");
+        let mut writer = synod_diagnose_recorder::Recorder::open(&recorder, 0).expect("a record");
         let mut note = |record: ClusterRecord| {
             let text = serde_json::to_vec(&record).expect("JSON");
-            recorder.write(record.at_ms, &text).expect("written");
+            writer.write(record.at_ms, &text).expect("written");
         };
         let events = vec![(900, "became leader".to_owned())];
         note(ClusterRecord { at_ms: 1_000, by: "n1".into(), events, ..ClusterRecord::default() });
@@ -420,6 +431,6 @@ mod tests {
             &view(diagnose_records(dir.path(), 1_500).expect("a record")),
             SHOWN_PER_CAUSE,
         );
-        assert!(before.contains("as n1 noted") && !before.contains("sync"), "{before}");
+        assert!(before.contains("as recorded by n1") && !before.contains("sync"), "{before}");
     }
 }

@@ -21,15 +21,14 @@ pub(crate) async fn explain(connect: &ConnectArgs, proxy: &str, id: &str) -> Out
         Err(_) => Err(format!("no answer within {} s", within.as_secs())),
     };
     let (status, text) = got.map_err(|e| {
-        format!(
-            "{proxy}: {e}; a `synod proxy` shows its pages there, or where --proxy HOST:PORT says"
-        )
+        format!("{proxy}: {e}; pass the status address of a `synod proxy` with --proxy HOST:PORT")
     })?;
     if status != 200 {
         return Err(format!("{proxy}: {}", printable(text.trim_end())));
     }
-    let trace: Value = serde_json::from_str(&text)
-        .map_err(|_| format!("{proxy} is no `synod proxy`: name its pages with --proxy"))?;
+    let trace: Value = serde_json::from_str(&text).map_err(|_| {
+        format!("{proxy} is not the status address of a `synod proxy`; pass that with --proxy")
+    })?;
     match connect.output {
         OutputFormat::Json => println!("{trace}"),
         OutputFormat::Text => print!("{}", format_trace(&trace)),

@@ -53,11 +53,11 @@ impl StatusArgs {
         let found = found.and_then(|json| DiagnosisView::parse(&json).ok());
         let mut lines = Vec::new();
         for fetch in fetches {
-            lines.push(fetch.await.map_err(|e| format!("asking a member failed: {e}"))?);
+            lines.push(fetch.await.map_err(|e| format!("cannot query a member: {e}"))?);
         }
         let last = lines.iter().filter_map(|l| Some(l.status.as_ref()?.raft_index)).max();
         if self.connect.output == OutputFormat::Text {
-            summary_lines(found.as_ref(), &lines).iter().for_each(|said| line!("{said}"));
+            summary_lines(found.as_ref(), &lines).iter().for_each(|text| line!("{text}"));
         }
         for line in &lines {
             print(line, last.unwrap_or(0), self.connect.output);
@@ -65,9 +65,10 @@ impl StatusArgs {
         if self.connect.output == OutputFormat::Text {
             print_peers(&lines);
         }
-        match lines.iter().any(|line| line.status.as_ref().is_some_and(|s| s.leader != 0)) {
-            true => Ok(()),
-            false => Err("no member knows a leader: nothing can be written".into()),
+        if lines.iter().any(|line| line.status.as_ref().is_some_and(|s| s.leader != 0)) {
+            Ok(())
+        } else {
+            Err("no member knows a leader: nothing can be written".into())
         }
     }
 }
@@ -231,8 +232,8 @@ mod tests {
             "warnings": [{"what": "n2 ended 3 min ago, killed", "remedy": "look"}],
         });
         let found = DiagnosisView::parse(&found).expect("a diagnosis");
-        let said = summary_lines(Some(&found), &lines);
-        assert!(said[0].contains("quota") && said[1] == "Warning: n2 ended 3 min ago, killed.");
+        let text = summary_lines(Some(&found), &lines);
+        assert!(text[0].contains("quota") && text[1] == "Warning: n2 ended 3 min ago, killed.");
     }
 
     #[test]

@@ -121,14 +121,14 @@ impl Drop for ScreenGuard {
 
 /// Returns a channel that fires when the user types `q`. Its thread may block until exit.
 fn watch_quit_key() -> Receiver<()> {
-    let (tell, told) = channel(1);
+    let (sender, receiver) = channel(1);
     std::thread::spawn(move || {
         let mut keys = std::io::stdin().lock().bytes();
         if keys.any(|key| matches!(key, Ok(b'q' | b'Q'))) {
-            let _ = tell.blocking_send(());
+            let _ = sender.blocking_send(());
         }
     });
-    told
+    receiver
 }
 
 /// Overwrites the screen line by line to avoid flicker.
@@ -190,7 +190,7 @@ struct ClusterMetrics {
 impl ClusterMetrics {
     async fn poll(connect: &ConnectArgs) -> Outcome<ClusterMetrics> {
         let mut metrics = ClusterMetrics::default();
-        let (now, (puts, reads, cpu, sync), puts_past, reads_past, alerts, told) = tokio::try_join!(
+        let (now, (puts, reads, cpu, sync), puts_past, reads_past, alerts, diagnosis) = tokio::try_join!(
             query_instant(connect, GAUGES_QUERY),
             async {
                 tokio::try_join!(
@@ -205,9 +205,10 @@ impl ClusterMetrics {
             fetch_with_warnings(connect, "/api/v1/alerts", &[]),
             async { Ok(fetch_diagnosis(connect, "/synod/diagnosis").await.unwrap_or_default()) },
         )?;
-        for node in DiagnosisView::parse(&told).unwrap_or_default().nodes {
-            let asks = node.signals.unwrap_or_default().asks.into_iter().take(TOP_CLIENTS);
-            metrics.top_clients.extend(asks.map(|asks| (node.name.clone(), asks)));
+        for node in DiagnosisView::parse(&diagnosis).unwrap_or_default().nodes {
+            let patterns =
+                node.signals.unwrap_or_default().top_requests.into_iter().take(TOP_CLIENTS);
+            metrics.top_clients.extend(patterns.map(|pattern| (node.name.clone(), pattern)));
         }
         for (labels, value) in metrics.keep_warnings(now) {
             metrics.add_sample(&labels, value);
@@ -276,10 +277,10 @@ impl ClusterMetrics {
             "nodes": self.nodes.iter().map(of).collect::<Vec<_>>(),
             "puts_per_second": self.puts.last(),
             "reads_per_second": self.reads.last(),
-            "asks": self.top_clients.iter().map(|(node, asks)| {
-                let mut asks = json!(asks);
-                asks["node"] = node.as_str().into();
-                asks
+            "asks": self.top_clients.iter().map(|(node, pattern)| {
+                let mut pattern = json!(pattern);
+                pattern["node"] = node.as_str().into();
+                pattern
             }).collect::<Vec<_>>(),
             "alerts": self.alerts.iter().map(alert).collect::<Vec<_>>(),
             "warnings": self.warnings,
@@ -390,9 +391,9 @@ fn render_frame(metrics: &ClusterMetrics, width: usize) -> String {
         let row = format_row(&cells, width);
         let lost: Vec<&str> =
             node.links.iter().filter(|(_, is)| !is).map(|(to, _)| to.as_str()).collect();
-        let untold = !lost.is_empty() && !row.ends_with(&*cells[9]);
+        let is_truncated = !lost.is_empty() && !row.ends_with(&*cells[9]);
         lines.push(row);
-        if untold {
+        if is_truncated {
             lines.extend(table::wrap(
                 &format!("{name} does not reach {}", lost.join(", ")),
                 width,
@@ -408,8 +409,8 @@ fn render_frame(metrics: &ClusterMetrics, width: usize) -> String {
         let shown = &values[values.len().saturating_sub(room)..];
         lines.push(format!("{name:<6} {} {last}/s", sparkline(shown, 0.0, most)));
     }
-    for (node, asks) in &metrics.top_clients {
-        let RequestPattern { client, call, keys, rate, .. } = asks;
+    for (node, pattern) in &metrics.top_clients {
+        let RequestPattern { client, call, keys, rate, .. } = pattern;
         let rate = rate.unwrap_or_default();
         lines.push(format!("{node:<10} {client}: {rate:.0}/s {call} {keys}").trim_end().to_owned());
     }
@@ -432,9 +433,10 @@ fn format_row(cells: &[String; COLUMNS.len()], width: usize) -> String {
     let mut line = String::new();
     for (i, (cell, (_, wide))) in cells.iter().zip(COLUMNS).enumerate() {
         let gap = if i == 0 { "" } else { " " };
-        let cell = match TEXT_COLUMNS.contains(&i) {
-            true => format!("{gap}{cell:<wide$}"),
-            false => format!("{gap}{cell:>wide$}"),
+        let cell = if TEXT_COLUMNS.contains(&i) {
+            format!("{gap}{cell:<wide$}")
+        } else {
+            format!("{gap}{cell:>wide$}")
         };
         if (line.clone() + &cell).trim_end().chars().count() > width {
             break;
@@ -499,10 +501,10 @@ mod tests {
             summary: "n2 is \x1bgone".into(),
         }];
         metrics.warnings.insert("node n2 did not answer".into());
-        let asks =
+        let request =
             json!({"client": "10.0.0.7", "call": "KV/Range", "keys": "/jobs/", "rate": 41.7});
         metrics.top_clients =
-            vec![("n1".into(), serde_json::from_value(asks).expect("a request pattern"))];
+            vec![("n1".into(), serde_json::from_value(request).expect("a request pattern"))];
         let text = render_frame(&metrics, 120);
         assert!(text.contains("cluster c1: 1 of 2 nodes up, leader n1"), "{text}");
         let line = |name: &str| text.lines().find(|l| l.starts_with(name)).expect("a line");

@@ -134,9 +134,10 @@ impl ServiceUsage {
         // Slow instances come first, because the screen may not hold all rows.
         rows.sort_by_key(|row| row[8].is_empty());
         let service = printable(&self.service);
-        let mut lines = vec![match rows.is_empty() {
-            true => format!("nothing is recorded of {service}; `synod service list` has the names"),
-            false => format!("{service}, in the last {WINDOW_SECS} s"),
+        let mut lines = vec![if rows.is_empty() {
+            format!("no data for {service}; `synod service list` shows the names")
+        } else {
+            format!("{service}, in the last {WINDOW_SECS} s")
         }];
         let headings =
             ["instance", "requests/s", "errors", "p50", "p99", "cores", "memory", "limit", ""];

@@ -159,11 +159,11 @@ impl JobScanner {
             lost_workers: workers::faulty(&nodes, NodeState::Lost, now_ms()),
             full_workers: workers::faulty(&nodes, NodeState::Full, now_ms()),
             nodes: totals.nodes as u64,
-            placed: has_scheduler,
+            has_scheduler,
             waiting: totals.waiting as u64,
-            waits_s: pending_s(&totals),
-            hopeless: totals.unschedulable,
-            hopeless_tasks: totals.unschedulable_tasks as u64,
+            oldest_wait_s: pending_s(&totals),
+            unschedulable: totals.unschedulable,
+            unschedulable_tasks: totals.unschedulable_tasks as u64,
             crashing: totals.crashing,
         }
     }

@@ -169,7 +169,7 @@ fn unhealthy_service_is_diagnosed_among_unschedulable_jobs() {
         says(&format!("job run --name a{i} --gpus 9 --anyway --detach --command true"));
     }
     says("deploy mute --detach --cores 0.05 --command sleep 900");
-    until("the sum", || says("explain").contains("25 tasks wait for what no node has"));
+    until("the sum", || says("explain").contains("25 tasks wait for resources that no node has"));
     let page = |find: &str| {
         try_http(&at, "GET", &format!("/synod/jobs?find={find}"), "", b"").expect("a page").1
     };
@@ -204,7 +204,9 @@ fn earlier_runs_keep_their_logs_and_version() {
     assert!(said.contains(failed), "{said}");
     let mut extra = said.lines().filter(|line| line.starts_with("  task 1"));
     assert!(extra.all(|line| line.contains("only for the update")), "{said}");
-    assert!(text(&run(&at, &["explain", "job"]).stderr).contains("`synod job list` has the names"));
+    assert!(
+        text(&run(&at, &["explain", "job"]).stderr).contains("`synod job list` shows the names")
+    );
 }
 
 /// The job file defines routing and scaling limits. The service scales up under load, and draining

@@ -124,7 +124,7 @@ fn http_api_shows_tree_and_client_problems() {
     let lost =
         |i: &serde_json::Value| i["cause"] == "zookeeper sessions lost" && i["node"] == "127.0.0.1";
     assert!(incidents.iter().any(lost), "{found}");
-    assert!(found["warnings"].to_string().contains("asks for what is not built"), "{found}");
+    assert!(found["warnings"].to_string().contains("an unsupported feature"), "{found}");
 }
 
 /// Curator creates a container znode for each of its locks.

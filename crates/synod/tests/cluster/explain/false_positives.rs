@@ -19,7 +19,7 @@ fn settle(cluster: &Cluster) {
             let summary = found["summary"].to_string();
             let is_well =
                 summary.contains("3 of 3 nodes answer") && !summary.contains("no node leads");
-            is_well && !found["warnings"].to_string().contains("ended before")
+            is_well && !found["warnings"].to_string().contains("unexpected exit")
         });
     }
 }
@@ -67,7 +67,7 @@ fn member_with_wrong_client_url_is_not_reported_stopped() {
     let asked = cluster.endpoint((moved + 1) % 3);
     let found = || told(&asked, &["doctor"]);
     stop(&mut cluster, moved);
-    until("its last words", || found()["warnings"].to_string().contains("was told to stop"));
+    until("its last words", || found()["warnings"].to_string().contains("was stopped"));
     let elsewhere = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}", elsewhere.local_addr().expect("its address"));
     cluster.spawn_with(moved, &["--advertise-client-urls", &url]);
@@ -78,5 +78,10 @@ fn member_with_wrong_client_url_is_not_reported_stopped() {
     });
     let found = found();
     let said = format!("{} {}", found["incidents"], found["warnings"]);
-    assert!(!said.contains("told to stop") && !said.contains("does not run"), "{said}");
+    assert!(
+        !said.contains("told to stop")
+            && !said.contains("was stopped")
+            && !said.contains("does not run"),
+        "{said}"
+    );
 }

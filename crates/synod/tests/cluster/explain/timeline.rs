@@ -15,7 +15,7 @@ fn incident_is_linked_to_the_preceding_change() {
     until("the first look", || {
         std::fs::read_to_string(&kept).is_ok_and(|all| all.contains("bucket"))
     });
-    assert_eq!(changes(), "no change was seen\n");
+    assert_eq!(changes(), "no changes were recorded\n");
 
     let done = run(&at, &["cell", "create", "orders", "--prefix", "orders/"]);
     assert!(done.status.success(), "{}", text(&done.stderr));

@@ -1,69 +1,69 @@
 // @ts-check
-// What pages ask this node for.
+// Requests to the node's HTTP API.
 
-const ANSWER_WITHIN_MS = 10_000;
-/** Answers that are kept. */
-const KEPT_MAX = 200;
+const TIMEOUT_MS = 10_000;
+/** Maximum number of cached responses. */
+const CACHE_MAX = 200;
 
 /**
- * The text of an answer; an error has the node's reason.
+ * Returns the response body, or throws with the node's error message.
  * @param {string} path
  * @param {RequestInit} how
  */
-export async function ask_text(path, how = {}) {
-  const answer = await fetch(path, { ...how, signal: AbortSignal.timeout(ANSWER_WITHIN_MS) });
-  const text = await answer.text();
-  if (answer.ok) return text;
+export async function fetch_text(path, how = {}) {
+  const response = await fetch(path, { ...how, signal: AbortSignal.timeout(TIMEOUT_MS) });
+  const text = await response.text();
+  if (response.ok) return text;
   let why = text.trim();
   try {
-    const told = JSON.parse(text);
-    why = told.message ?? told.error ?? why;
+    const details = JSON.parse(text);
+    why = details.message ?? details.error ?? why;
   } catch {
-    // It is the reason already.
+    // The body is plain text.
   }
-  throw new Error(`${why} (HTTP status ${answer.status})`);
+  throw new Error(`${why} (HTTP status ${response.status})`);
 }
 
 /**
- * JSON of this node.
+ * Fetches JSON from the node.
  * @param {string} path
  * @param {object} [body] makes it a POST
  * @returns {Promise<any>}
  */
-export async function ask(path, body) {
-  return JSON.parse(await ask_text(path, body === undefined ? {} : { method: "POST", body: JSON.stringify(body) }));
+export async function fetch_json(path, body) {
+  return JSON.parse(await fetch_text(path, body === undefined ? {} : { method: "POST", body: JSON.stringify(body) }));
 }
 
 /** @param {unknown} error */
-export function why_of(error) {
+export function error_message(error) {
   if (!(error instanceof Error)) return String(error);
-  return error.name === "TimeoutError" ? `This node has not answered within ${ANSWER_WITHIN_MS / 1000} s.` : error.message;
+  return error.name === "TimeoutError" ? `The node did not respond within ${TIMEOUT_MS / 1000} s.` : error.message;
 }
 
 /** @type {Map<string, {at: number, value?: any, why?: string}>} */
-const kept = new Map();
+const cache = new Map();
 
 /**
- * What a page can do without: it neither waits for this nor fails with it. The event `known` tells of the first answer.
+ * Returns a cached result and refreshes it in the background, so a page neither waits for it nor fails with it. Fires `loaded` when the first result arrives.
  * @template T
  * @param {string} key
  * @param {number} every_ms
  * @param {() => Promise<T>} get
  * @returns {{value?: T, why?: string}}
  */
-export function aside(key, every_ms, get) {
-  const known = kept.get(key) ?? { at: -Infinity };
-  kept.delete(key);
-  kept.set(key, known);
-  if (kept.size > KEPT_MAX) kept.delete(kept.keys().next().value ?? "");
+export function cached(key, every_ms, get) {
+  const known = cache.get(key) ?? { at: -Infinity };
+  cache.delete(key);
+  cache.set(key, known);
+  if (cache.size > CACHE_MAX) cache.delete(cache.keys().next().value ?? "");
   if (performance.now() - known.at >= every_ms) {
     const first = known.at === -Infinity;
     known.at = Infinity;
     void get()
-      .then((value) => ({ value, why: undefined }), (error) => ({ value: undefined, why: why_of(error) }))
-      .then((answer) => {
-        Object.assign(known, answer, { at: performance.now() });
-        if (first) dispatchEvent(new Event("known"));
+      .then((value) => ({ value, why: undefined }), (error) => ({ value: undefined, why: error_message(error) }))
+      .then((response) => {
+        Object.assign(known, response, { at: performance.now() });
+        if (first) dispatchEvent(new Event("loaded"));
       });
   }
   return known;
@@ -73,7 +73,7 @@ export function aside(key, every_ms, get) {
 export const bytes_of = (base64) => Uint8Array.from(atob(base64 ?? ""), (c) => c.charCodeAt(0));
 
 /**
- * Bytes in base64, as text where they are text.
+ * Decodes base64 as UTF-8, or as hex if it is not valid UTF-8.
  * @param {string | undefined} base64
  */
 export function text_of(base64) {
@@ -96,31 +96,31 @@ export function base64_of(text) {
  * @typedef {{kvs?: Pair[], count?: string, more?: boolean}} Found
  */
 
-/** The first key behind all that begin so. Both have a character for each byte; `\0` is the end of all. @param {string} prefix */
-function end_of(prefix) {
+/** Returns the end of a prefix's range. Strings hold one byte per character; `\0` means unbounded. @param {string} prefix */
+function prefix_end(prefix) {
   const rest = prefix.replace(/\xff+$/, "");
   return rest ? rest.slice(0, -1) + String.fromCharCode(rest.charCodeAt(rest.length - 1) + 1) : "\0";
 }
 
 /**
- * Keys that begin so, as this node has them.
+ * Lists the keys with a prefix, using a serializable read.
  * @param {string} prefix
  * @param {string | null} after the last key of the page before, in base64
  * @param {{limit: number, keys_only?: boolean}} how
  * @returns {Promise<Found>}
  */
-export async function keys_below(prefix, after, how) {
+export async function keys_with_prefix(prefix, after, how) {
   const begin = atob(base64_of(prefix));
-  const [from, end] = [after ? `${atob(after)}\0` : begin || "\0", end_of(begin)];
+  const [from, end] = [after ? `${atob(after)}\0` : begin || "\0", prefix_end(begin)];
   /** @type {(key: string, until: string) => Promise<Found>} */
-  const range = (key, until) => ask("/v3/kv/range", { key: btoa(key), range_end: btoa(until), serializable: true, ...how });
+  const range = (key, until) => fetch_json("/v3/kv/range", { key: btoa(key), range_end: btoa(until), serializable: true, ...how });
   try {
     return await range(from, end);
   } catch (error) {
-    // No range may reach over several cells: it is cut where they begin and end.
+    // A range cannot span cells, so split it at their boundaries.
     /** @type {{prefix?: string}[]} */
-    const cells = (await ask("/synod/v1/cell/list", {})).cells ?? [];
-    const borders = cells.flatMap((cell) => (cell.prefix ? [atob(cell.prefix), end_of(atob(cell.prefix))] : []));
+    const cells = (await fetch_json("/synod/v1/cell/list", {})).cells ?? [];
+    const borders = cells.flatMap((cell) => (cell.prefix ? [atob(cell.prefix), prefix_end(atob(cell.prefix))] : []));
     const cuts = [...new Set(borders)].filter((key) => key > from && (end === "\0" || key < end)).sort();
     if (!cuts.length) throw error;
     const parts = await Promise.all([from, ...cuts].map((key, i) => range(key, cuts[i] ?? end)));
