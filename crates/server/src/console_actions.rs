@@ -83,7 +83,7 @@ impl ConsoleActions {
         let action = action_name(&request).to_owned();
         if action != "lead" && !JOB_ACTIONS.contains(&&*action) {
             let why =
-                format!("unknown action {action:?}: expected lead, {}", JOB_ACTIONS.join(", "));
+                format!("unknown action {action:?}; expected lead, {}", JOB_ACTIONS.join(", "));
             return Err((StatusCode::NOT_FOUND, why));
         }
         if request.method() != Method::POST || !request.headers().contains_key(CSRF_HEADER) {
@@ -93,10 +93,8 @@ impl ConsoleActions {
             ));
         }
         let name = synod_console::query_param(&request, "name");
-        let name = name.ok_or((
-            StatusCode::BAD_REQUEST,
-            "missing the parameter name, with the name of the job or node".into(),
-        ))?;
+        let name =
+            name.ok_or((StatusCode::BAD_REQUEST, "the query parameter `name` is missing".into()))?;
         let done = async {
             match &*action {
                 "lead" => self.transfer_leadership(&name).await,
@@ -153,10 +151,10 @@ impl ConsoleActions {
         if response.status().is_success() {
             return Ok(());
         }
-        let body: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
+        let reply: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
         Err(format!(
-            "the leader refused: {}",
-            body["message"].as_str().unwrap_or("no reason given")
+            "the leader refuses: {}",
+            reply["message"].as_str().unwrap_or("no reason given")
         ))
     }
 }

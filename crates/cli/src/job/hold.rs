@@ -46,8 +46,8 @@ pub(super) struct HoldArgs {
 
 /// Converts a job's resources to the API's type.
 fn resource_needs(job: &Job) -> ResourceNeeds {
-    let more = &job.more;
-    let gpus = more.gpus.as_ref().map(|gpus| GpuNeeds {
+    let extras = &job.extras;
+    let gpus = extras.gpus.as_ref().map(|gpus| GpuNeeds {
         count: gpus.count,
         share_milli: gpus.milli,
         model: gpus.model.clone(),
@@ -56,16 +56,16 @@ fn resource_needs(job: &Job) -> ResourceNeeds {
     let constraint = |like: &synod_jobs::JobConstraint| NodeConstraint {
         attribute: like.attribute.clone(),
         value: like.value.clone(),
-        unlike: !like.is,
+        unlike: !like.equals,
     };
     ResourceNeeds {
         cores_milli: job.cores_milli,
         memory: job.memory,
-        disk: more.disk,
-        bandwidth: more.bandwidth,
+        disk: extras.disk,
+        bandwidth: extras.bandwidth,
         gpus,
-        ports: more.ports.iter().map(|port| port.number.unwrap_or(0).into()).collect(),
-        licences: more.licences.clone().into_iter().collect(),
+        ports: extras.ports.iter().map(|port| port.number.unwrap_or(0).into()).collect(),
+        licences: extras.licences.clone().into_iter().collect(),
         constraints: job.constraints.iter().map(constraint).collect(),
     }
 }
@@ -77,11 +77,11 @@ fn environment(session: &Session, job: &Job, grant: &Grant) -> Vec<(&'static str
         ("SYNOD_TOKEN", grant.token.to_string()),
         ("SYNOD_SESSION", format!("{:x}", session.id())),
     ];
-    if job.more.gpus.is_some() {
+    if job.extras.gpus.is_some() {
         let gpus: Vec<&str> = grant.gpus.iter().map(|gpu| &*gpu.id).collect();
         all.push(("CUDA_VISIBLE_DEVICES", gpus.join(",")));
     }
-    for (port, number) in job.more.ports.iter().zip(&grant.ports) {
+    for (port, number) in job.extras.ports.iter().zip(&grant.ports) {
         // Leaking is fine: there are few names, and they are needed until exit.
         all.push((Box::leak(port.variable().into_boxed_str()), number.to_string()));
     }
@@ -100,7 +100,7 @@ impl HoldArgs {
             && let Some(why) = view.explain_unplaceable(&job).filter(|why| !why.fits_empty)
         {
             return Err(format!(
-                "no node has {}\n{}\nnothing was asked for; --anyway waits for a node that has",
+                "no node has {}\n{}\nnothing was requested; --anyway waits for such a node",
                 job.resources(),
                 show::indented(&why.to_string(), "  ")
             ));
@@ -118,7 +118,7 @@ impl HoldArgs {
         };
         let acquired = tokio::select! {
             grant = session.acquire_resources(options) => grant.map_err(|e| e.to_string()),
-            () = report_shortage(&jobs, &job) => Err("nobody says why it waits".into()),
+            () = report_shortage(&jobs, &job) => Err("no reason is available".into()),
             signal = signals.termination() => Err(interrupted_message(signal)),
         };
         let grant = match acquired {
@@ -160,7 +160,7 @@ async fn hold(
     let doubt = async {
         tokio::select! {
             why = locks::wait_for_jeopardy(&session, "have the resources") => why,
-            () = grant.lost() => "they were taken from it, others may have them".to_owned(),
+            () = grant.lost() => "they were revoked, and others may hold them".to_owned(),
         }
     };
     let ended = run_held(command, &holding, Some(&session), signals, doubt).await;
@@ -171,8 +171,8 @@ async fn hold(
         };
         match tokio::time::timeout(locks::CLOSE_TIMEOUT, back).await {
             Ok(Ok(())) => {}
-            Ok(Err(e)) => note(&format!("giving the resources back: {e}")),
-            Err(_) => note("the resources could not be given back: they end with their session"),
+            Ok(Err(e)) => note(&format!("releasing the resources: {e}")),
+            Err(_) => note("the resources could not be released: they expire with their session"),
         }
     }
     match ended? {
@@ -201,7 +201,7 @@ pub(super) async fn list(connect: &ConnectArgs, client: &Client) -> Outcome {
         return Ok(());
     }
     if all.is_empty() {
-        println!("no program has resources; `synod job hold` takes some");
+        println!("no program holds resources; `synod job hold` reserves some");
     }
     let row = |grant: &ResourceGrant| {
         let where_to = match grant.node.is_empty() {

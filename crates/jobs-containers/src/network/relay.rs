@@ -139,7 +139,8 @@ impl Relay {
             Source::Container => self.connect_to_service(client).await?,
             Source::Published(port) => self.connect_to_container(port).await?,
             Source::Relay => {
-                let port = timeout(CONNECT_TIMEOUT, read_request(client, &self.spec.key)).await??;
+                let key = self.spec.current_key();
+                let port = timeout(CONNECT_TIMEOUT, read_request(client, &key)).await??;
                 if port == 0 {
                     return client.write_u8(CONNECTED).await;
                 }
@@ -211,9 +212,10 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 /// Listens on a port of the machine. The unspecified address includes IPv6 if the machine has it.
 fn listen_on_host(address: SocketAddr) -> io::Result<TcpListener> {
     let port = address.port();
-    let listener = match address.ip().is_unspecified() {
-        true => listen((Ipv6Addr::UNSPECIFIED, port).into()).or_else(|_| listen(address)),
-        false => listen(address),
+    let listener = if address.ip().is_unspecified() {
+        listen((Ipv6Addr::UNSPECIFIED, port).into()).or_else(|_| listen(address))
+    } else {
+        listen(address)
     };
     listener.map_err(|e| io::Error::other(format!("port {port}: {e}")))
 }

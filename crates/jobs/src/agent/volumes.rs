@@ -1,7 +1,7 @@
 //! The directories of this node's volumes: creating, locking and deleting them.
 //!
-//! Each volume has a directory with its data and a lock file. The keeper locks that file before it
-//! starts a task, and the task inherits the lock. So a second task cannot start while the keeper or
+//! Each volume has a directory with its data and a lock file. The shim locks that file before it
+//! starts a task, and the task inherits the lock. So a second task cannot start while the shim or
 //! a process of the first one is left, whatever the agent or the cluster believes.
 
 use crate::agent::task_runner::{AgentContext, TaskRunner};
@@ -32,7 +32,7 @@ fn volume_dir(jobs_dir: &Path, (name, number): &VolumeKey, record: &VolumeRecord
 pub(crate) async fn open(runner: &TaskRunner, name: &str) -> Result<PathBuf, String> {
     let (shared, key) = (&*runner.shared, (name.to_owned(), runner.task));
     let failed = |why: &dyn std::fmt::Display| format!("volume {name}/{}: {why}", runner.task);
-    if !runner.grant.more.volumes.contains(&key.0) {
+    if !runner.grant.extras.volumes.contains(&key.0) {
         return Err(failed(&"the scheduler did not assign it to this task"));
     }
     loop {

@@ -138,13 +138,13 @@ async fn dispatch(call: S3Request, path: Route, body: Incoming) -> S3Result<Resp
 async fn authenticate(ctx: &StoreContext, head: &Parts) -> S3Result<Requester> {
     let error = |reason: &str| {
         let message = format!(
-            "{reason}: use `docker login` with a key pair of the objects. `synod object key` prints it."
+            "{reason}: use `docker login` with an S3 key pair. `synod object key` prints it."
         );
         let error = S3Error::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", message);
         error.with_header(WWW_AUTHENTICATE.as_str(), "Basic realm=\"Synod's objects\"")
     };
     let header = head.headers.get(AUTHORIZATION).and_then(|header| header.to_str().ok());
-    let header = header.ok_or_else(|| error("The request names no user"))?;
+    let header = header.ok_or_else(|| error("Authentication is required"))?;
     let pair = header.split_once(' ').filter(|(kind, _)| kind.eq_ignore_ascii_case("basic"));
     let pair = pair.and_then(|(_, pair)| BASE64_STANDARD.decode(pair.trim()).ok());
     let pair = pair.and_then(|pair| String::from_utf8(pair).ok());
@@ -155,9 +155,10 @@ async fn authenticate(ctx: &StoreContext, head: &Parts) -> S3Result<Requester> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, access.secret_key.as_bytes());
     let wanted = hmac::sign(&key, access.secret_key.as_bytes());
     let valid = hmac::verify(&key, password.as_bytes(), wanted.as_ref()).is_ok();
-    match access.access_key == user && valid {
-        true => Ok(who),
-        false => Err(error("The user or the password is wrong")),
+    if access.access_key == user && valid {
+        Ok(who)
+    } else {
+        Err(error("The user or the password is wrong"))
     }
 }
 
@@ -174,9 +175,10 @@ pub fn error_response(refused: &S3Error, with_body: bool) -> Response<Body> {
         _ => "UNSUPPORTED",
     };
     let error = json!({ "code": code, "message": refused.message, "detail": null });
-    let mut response = match with_body {
-        true => json_response(&json!({ "errors": [error] })),
-        false => Response::new(Body::empty()),
+    let mut response = if with_body {
+        json_response(&json!({ "errors": [error] }))
+    } else {
+        Response::new(Body::empty())
     };
     *response.status_mut() = refused.status;
     for (name, value) in &refused.headers {

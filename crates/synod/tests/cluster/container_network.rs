@@ -3,7 +3,7 @@
 
 use crate::common::http::try_http;
 use crate::common::shell::{run, text, until};
-use crate::common::{Cluster, block_on};
+use crate::common::{Cluster, block_on, etcdctl};
 use crate::objects::url;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
@@ -103,7 +103,7 @@ fn start_cluster(runc: &Path, busybox: &Path) -> Cluster {
         node.vars.push(("SYNOD_JOB_OFFER", format!("ports=5{index}00-5{index}99").into()));
     }
     cluster.start_all();
-    let layer = layer(&cluster.folder().join("image"), busybox);
+    let layer = layer(&cluster.dir().join("image"), busybox);
     let mut config = json!({
         "User": "33:33",
         "Cmd": ["/bin/sh", "-c", SERVER],
@@ -123,11 +123,15 @@ fn start_cluster(runc: &Path, busybox: &Path) -> Cluster {
 fn service(application: &str, name: &str, image: &str, node: &str) -> Job {
     Job {
         name: format!("{application}-{name}"),
-        stays: true,
+        is_service: true,
         cores_milli: 100,
         memory: 64 << 20,
         image: Some(PinnedImage { name: format!("{image}:1"), digest: None }),
-        constraints: vec![JobConstraint { attribute: "node".into(), is: true, value: node.into() }],
+        constraints: vec![JobConstraint {
+            attribute: "node".into(),
+            equals: true,
+            value: node.into(),
+        }],
         isolation: Some(Isolation {
             application: application.into(),
             names: vec![name.into()],
@@ -217,6 +221,24 @@ pub fn in_own_network(test: impl FnOnce() + Send + 'static) {
     test.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
 }
 
+/// Enabling users creates the secret from which the relays' is derived. Waits until the six
+/// containers have new keys.
+fn replace_relay_secret(cluster: &Cluster) {
+    for line in ["user add root:root", "auth enable", "auth disable --user root:root"] {
+        succeed(
+            Command::new(etcdctl())
+                .args(line.split(' '))
+                .args(["--endpoints", &cluster.endpoint(0)]),
+        );
+    }
+    until("the relays have new keys", || {
+        let mut find = Command::new("find");
+        let found =
+            find.arg(cluster.dir()).args(["-name", "relay-key"]).output().expect("find runs");
+        text(&found.stdout).lines().count() == 6
+    });
+}
+
 fn run_applications(mut cluster: Cluster) {
     let at = cluster.endpoints();
     let (outside, requests) = serve_outside();
@@ -225,7 +247,7 @@ fn run_applications(mut cluster: Cluster) {
     deploy(&cluster, &service("blog", "db", "plain", "n0"));
     deploy(&cluster, &service("blog", "wiki", "plain", "n0"));
     let mut job = service("shop", "web", "plain", "n1");
-    job.more.ports.push(Port { name: "http".into(), number: None });
+    job.extras.ports.push(Port { name: "http".into(), number: None });
     job.env.insert("GOODBYE".into(), format!("http://{outside}/goodbye"));
     deploy(&cluster, &job);
     let [.., web] =
@@ -233,7 +255,7 @@ fn run_applications(mut cluster: Cluster) {
     wait_for("the failing check", TIMEOUT, || {
         let view = block_on(async { JobClient::new(connect(&cluster).await).view().await });
         let task = view.ok().and_then(|mut view| view.tasks.remove(&("shop-db".to_owned(), 1)));
-        let fails = task.is_some_and(|task| task.record.unwell.contains("\"task 1\""));
+        let fails = task.is_some_and(|task| task.record.health_error.contains("\"task 1\""));
         fails.then_some(()).ok_or_else(|| describe(&cluster, "shop-db"))
     });
 
@@ -261,6 +283,8 @@ fn run_applications(mut cluster: Cluster) {
     deploy(&cluster, &service("shop", "cache", "plain", "n0"));
     wait_for_page(&web, "/cgi-bin/hosts", " cache\n");
     wait_for_page(&web, "/cgi-bin/get?cache:80", "shop-cache-0 ");
+    replace_relay_secret(&cluster);
+    wait_for_page(&web, "/cgi-bin/get?db:5432", "shop-db-0 ");
     assert_eq!(page(&web, "/"), identity, "the container was restarted");
 
     // The stop signal reaches process 1, which still has its network.

@@ -14,7 +14,7 @@ pub(super) fn parse_constraint(block: &Block) -> Outcome<JobConstraint> {
 pub(super) fn parse_affinity(block: &Block) -> Outcome<Affinity> {
     let (like, weight) = parse_condition(block, "weight")?;
     let weight = weight.map_or(Ok(DEFAULT_WEIGHT), |weight| {
-        weight.parse().map_err(|_| format!("weight = {weight}: a whole number is taken"))
+        weight.parse().map_err(|_| format!("weight = {weight}: a whole number is expected"))
     });
     Ok(Affinity { to: like.into(), weight: weight? })
 }
@@ -25,7 +25,7 @@ pub(super) fn parse_condition(
     extra_field: &str,
 ) -> Outcome<(JobConstraint, Option<String>)> {
     let name = block.identifier();
-    let mut like = JobConstraint { attribute: String::new(), is: true, value: String::new() };
+    let mut like = JobConstraint { attribute: String::new(), equals: true, value: String::new() };
     let mut further = None;
     let known: Vec<&str> = ["attribute", "operator", "value", extra_field]
         .into_iter()
@@ -39,10 +39,10 @@ pub(super) fn parse_condition(
             ("attribute", name) => like.attribute = name,
             ("value", value) => like.value = value,
             ("operator", operator) => match &*operator {
-                "=" | "==" | "is" => like.is = true,
-                "!=" | "not" => like.is = false,
+                "=" | "==" | "is" => like.equals = true,
+                "!=" | "not" => like.equals = false,
                 other => {
-                    return Err(format!("{name}: operator {other:?}; = and != are known here"));
+                    return Err(format!("{name}: operator {other:?}; expected = or !="));
                 }
             },
             (key, value) if key == extra_field => further = Some(value),
