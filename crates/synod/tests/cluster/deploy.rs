@@ -210,7 +210,9 @@ fn earlier_runs_keep_their_logs_and_version() {
     assert!(printed.contains(failed), "{printed}");
     let mut extra = printed.lines().filter(|line| line.starts_with("  task 1"));
     assert!(extra.all(|line| line.contains("only for the update")), "{printed}");
-    assert!(text(&run(&at, &["explain", "job"]).stderr).contains("`synod job list` shows the names"));
+    assert!(
+        text(&run(&at, &["explain", "job"]).stderr).contains("`synod job list` shows the names")
+    );
 }
 
 /// The job file defines routing and scaling limits. The service scales up under load, and draining

@@ -78,5 +78,10 @@ fn member_with_wrong_client_url_is_not_reported_stopped() {
     });
     let found = found();
     let printed = format!("{} {}", found["incidents"], found["warnings"]);
-    assert!(!printed.contains("told to stop") && !printed.contains("was stopped") && !printed.contains("does not run"), "{printed}");
+    assert!(
+        !printed.contains("told to stop")
+            && !printed.contains("was stopped")
+            && !printed.contains("does not run"),
+        "{printed}"
+    );
 }
