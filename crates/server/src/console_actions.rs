@@ -101,7 +101,10 @@ impl ConsoleActions {
                 _ => self.run_job_action(&action, &name, caller.clone()).await,
             }
         };
-        let late = |_| "the cluster has not answered in time: it may or may not be done".to_owned();
+        let late = |_| {
+            "timed out waiting for the cluster: the action may or may not have taken effect"
+                .to_owned()
+        };
         let done = tokio::time::timeout(ACTION_TIMEOUT, done).await;
         let done = done.map_err(|e| (StatusCode::SERVICE_UNAVAILABLE, late(e)))?;
         done.map_err(|why| (StatusCode::CONFLICT, why))?;
