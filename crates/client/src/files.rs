@@ -11,10 +11,13 @@ use synod_api_proto::synod::v1::file_client::FileClient;
 use synod_api_proto::synod::v1::file_event::Kind as EventKind;
 use synod_kv_coordination::file::{
     CacheKey, CacheKeyKind, CacheLimits, CacheStats, CachedValue, Child, Expect, FileCache,
-    FilePath, FillId, Node, Registration,
+    FilePath, FillId, Node, Registration, SECRET_HEADER,
 };
-use tonic::{Status, Streaming};
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Status, Streaming};
 
+/// The phrase with which a cluster that is not sealed refuses a secret file.
+const NOT_SEALED: &str = "needs a sealed cluster";
 /// Delay before reopening a stream.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Interval at which a stream checks whether the client has failed over.
@@ -262,6 +265,32 @@ impl Files {
         contents: impl Into<Bytes>,
         options: SetOptions,
     ) -> Result<i64, Error> {
+        self.write(at, contents.into(), options, false).await
+    }
+
+    /// Writes a secret file, with its parents. A cluster that is not sealed stores it in clear text.
+    /// Returns its generation, and whether it is sealed.
+    pub async fn set_secret(
+        &self,
+        at: &str,
+        contents: impl Into<Bytes>,
+    ) -> Result<(i64, bool), Error> {
+        let (contents, options) = (contents.into(), SetOptions { parents: true, ..SetOptions::default() });
+        match self.write(at, contents.clone(), options.clone(), true).await {
+            Err(Error::Refused(status)) if status.message().contains(NOT_SEALED) => {
+                Ok((self.write(at, contents, options, false).await?, false))
+            }
+            written => Ok((written?, true)),
+        }
+    }
+
+    async fn write(
+        &self,
+        at: &str,
+        contents: Bytes,
+        options: SetOptions,
+        is_secret: bool,
+    ) -> Result<i64, Error> {
         self.shared.evict_own(&path(at)?).await;
         let (absent, generation) = match options.expect {
             Expect::Anything => (false, 0),
@@ -270,7 +299,7 @@ impl Files {
         };
         let set = v1::FileSetRequest {
             path: at.into(),
-            contents: contents.into(),
+            contents,
             absent,
             generation,
             session: if options.ephemeral { self.shared.session } else { 0 },
@@ -279,7 +308,10 @@ impl Files {
             wait_ms: options.wait.map_or(0, |w| (w.as_millis() as u64).max(1)),
         };
         let set = |channel| {
-            let set = set.clone();
+            let mut set = Request::new(set.clone());
+            if is_secret {
+                set.metadata_mut().insert(SECRET_HEADER, MetadataValue::from_static("1"));
+            }
             async move { FileClient::new(channel).set(set).await }
         };
         Ok(self.shared.client.call_once(set).await?.generation)

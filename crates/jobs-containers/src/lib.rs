@@ -11,8 +11,10 @@
 //!
 //! **Must not know**: jobs, the scheduler.
 
+mod content;
 mod health_command;
 mod image_cache;
+mod mounts;
 mod network;
 mod registry;
 mod rootfs;
@@ -20,9 +22,11 @@ mod runtime;
 mod unpack;
 mod volumes;
 
+pub use content::Archive;
 pub use image_cache::{Image, ImageCache};
 pub use network::{Endpoint, NameTable, Network, NetworkSpec, Services};
 pub use registry::{PinnedImage, Registry};
 pub use rootfs::exec_in_rootfs;
 pub use runtime::{ContainerRuntime, ContainerTask};
+pub use synod_s3::client::RegistryLogin;
 pub use volumes::expose_dirs;

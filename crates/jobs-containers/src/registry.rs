@@ -1,6 +1,7 @@
 //! Pulls images from the cluster's object store.
 
 mod copies;
+mod push;
 
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read};

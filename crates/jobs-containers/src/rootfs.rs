@@ -51,7 +51,7 @@ fn mount_overlay(image: &Path, bundle: &Path) -> io::Result<()> {
         options.extend_from_slice(dir);
     }
     let options = CString::new(options)?;
-    Ok(mount("overlay", bundle.join(ROOT), "overlay", MountFlags::empty(), Some(&*options))?)
+    Ok(mount("overlay", bundle.join(ROOT), "overlay", MountFlags::NODEV, Some(&*options))?)
 }
 
 /// Copies the image, as a fallback where overlayfs is unavailable.

@@ -1,10 +1,10 @@
 //! The OCI runtime: runc, with crun as a fallback.
 
-use crate::Image;
+use crate::mounts;
 use crate::network::{self, NAMESPACE_LINK};
 use crate::rootfs::{ROOT, UPPER, WORK};
 use crate::unpack::read_in_image;
-use crate::volumes::adopt_if_empty;
+use crate::{Image, Registry};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
@@ -13,7 +13,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
-use synod_oci::{Namespaces, RuntimeSpec, User};
+use synod_oci::{ContainerOptions, Namespaces, RuntimeMount, RuntimeSpec, User};
 use tokio::process::Command;
 
 /// The runtimes to try, in order.
@@ -37,23 +37,29 @@ pub struct ContainerRuntime {
 }
 
 /// A task that is to run in a container.
-pub struct ContainerTask<'a> {
+pub struct ContainerTask {
     /// The task's name, unique on the node.
-    pub name: &'a str,
+    pub name: String,
     /// The task's bundle directory, which will be created.
-    pub bundle_dir: &'a Path,
+    pub bundle_dir: PathBuf,
     /// The host name, if the container is isolated in a [`crate::Network`].
-    pub hostname: Option<&'a str>,
+    pub hostname: Option<String>,
     /// The command that overrides the image's `CMD`.
-    pub command: &'a [String],
+    pub command: Vec<String>,
     /// The user that overrides the image's `USER`.
-    pub user: Option<&'a str>,
-    /// Writable mounts, as (host directory, container path).
-    pub volumes: &'a [(PathBuf, String)],
+    pub user: Option<String>,
+    /// Volumes, as (host directory, container path).
+    pub volumes: Vec<(PathBuf, String)>,
     /// Environment variables in addition to the image's.
-    pub env: &'a BTreeMap<String, String>,
+    pub env: BTreeMap<String, String>,
     /// The cgroup path, relative to this process's cgroup.
-    pub cgroup: &'a str,
+    pub cgroup: String,
+    /// Further settings.
+    pub options: ContainerOptions,
+    /// The contents of the cluster's files that `options` mounts, by name.
+    pub files: BTreeMap<String, Vec<u8>>,
+    /// The registry, if `options` mounts content.
+    pub registry: Option<Registry>,
 }
 
 pub(crate) fn search_path() -> String {
@@ -133,9 +139,9 @@ impl ContainerRuntime {
             env: BTreeMap::new(),
             working_dir: "/".into(),
             user: User { uid: 0, gid: 0, groups: Vec::new(), home: "/".into() },
-            cgroup: group.into(),
-            bind_mounts: Vec::new(),
-            volumes: Vec::new(),
+            cgroup: self.joins_cgroup().then(|| group.into()),
+            mounts: Vec::new(),
+            options: ContainerOptions::default(),
         };
         fs::write(bundle.join("config.json"), spec.to_json().to_string())?;
         let args = self.args(PROBE, bundle);
@@ -172,61 +178,52 @@ impl ContainerRuntime {
         let (state, log) = (show(self.state_dir.clone()), show(bundle.join(LOG_FILE)));
         let pid_file = show(ContainerRuntime::pid_file(bundle));
         let bundle = show(bundle.to_owned());
-        // `--keep` preserves the container's state for inspection after it exits.
         let args = [self.program, "--root", &state, "--log", &log, "--log-format", "json"];
-        let run = ["run", "--keep", "--pid-file", &pid_file, "--bundle", &bundle, name];
-        args.iter().chain(&run).map(|word| (*word).to_owned()).collect()
+        // `--keep` preserves the cgroup, which tells whether the container ran out of memory.
+        let run =
+            if self.joins_cgroup() { ["run", "--keep"] } else { ["--cgroup-manager=disabled", "run"] };
+        let rest = ["--pid-file", &pid_file, "--bundle", &bundle, name];
+        args.iter().chain(&run).chain(&rest).map(|word| (*word).to_owned()).collect()
+    }
+
+    /// Returns whether the runtime moves the container into the task's cgroup. If not, the runtime
+    /// itself must be started there: crun resolves a relative cgroup path from the root, and its
+    /// older versions always delete the cgroup.
+    pub fn joins_cgroup(&self) -> bool {
+        self.program == "runc"
     }
 
     /// Writes a task's bundle. Returns the command and environment that start the task, which must
-    /// be run through [`crate::exec_in_rootfs`].
+    /// be run through [`crate::exec_in_rootfs`]. Blocks on disk and network I/O.
     pub fn prepare(
         &self,
         image: &Image,
-        task: &ContainerTask<'_>,
+        task: &ContainerTask,
     ) -> Result<(Vec<String>, BTreeMap<String, String>), String> {
-        let inside = |path: &str| read_in_image(&image.root, path).unwrap_or_default();
-        let config = &image.config;
-        let user = task.user.map_or_else(|| config.user(), str::to_owned);
-        let user = User::resolve(&user, &inside("etc/passwd"), &inside("etc/group"))?;
-        let mut volumes = Vec::new();
-        for (dir, path) in task.volumes {
-            adopt_if_empty(dir, &image.root, path, &user)
-                .map_err(|e| format!("volume at {path}: {e}"))?;
-            volumes.push((dir.display().to_string(), path.clone()));
-        }
-        // A volume inside another one is mounted after it.
-        volumes.sort_by_key(|(_, path)| path.len());
-        let found =
-            |file: &&str| Some((fs::canonicalize(file).ok()?.to_str()?.to_owned(), (*file).into()));
-        let mut spec = RuntimeSpec {
+        let (config, options, bundle) = (&image.config, &task.options, &task.bundle_dir);
+        let user = resolve_user(image, task)?;
+        let command = config.command(options.entrypoint.as_deref(), &task.command)?;
+        let failed = |e: io::Error| format!("{}: {e}", bundle.display());
+        create_bundle(bundle, &image.root).map_err(failed)?;
+        let mut mounts = name_files(task);
+        mounts.extend(mounts::prepare(&image.root, task, &user)?);
+        let namespaces = task.hostname.clone().map(|hostname| Namespaces {
+            hostname,
+            network: bundle.join(NAMESPACE_LINK).display().to_string(),
+        });
+        let spec = RuntimeSpec {
             root: ROOT.into(),
-            command: config.command(task.command)?,
-            namespaces: None,
-            env: config.env(task.env, &user.home),
-            working_dir: config.working_dir(),
+            command,
+            namespaces,
+            env: config.env(&task.env, &user.home),
+            working_dir: options.working_dir.clone().unwrap_or_else(|| config.working_dir()),
             user,
-            cgroup: task.cgroup.into(),
-            bind_mounts: HOST_FILES.iter().filter_map(found).collect(),
-            volumes,
+            cgroup: self.joins_cgroup().then(|| task.cgroup.clone()),
+            mounts,
+            options: options.clone(),
         };
-        if let Some(hostname) = task.hostname {
-            isolate(&mut spec, task.bundle_dir, hostname);
-        }
-        let write = || {
-            // Mode 0700 keeps other host users away from the container's setuid programs.
-            DirBuilder::new().recursive(true).mode(0o700).create(task.bundle_dir)?;
-            for dir in [ROOT, UPPER, WORK] {
-                fs::create_dir(task.bundle_dir.join(dir))?;
-            }
-            // The overlay's root directory takes its owner and mode from the upper directory.
-            let (root, upper) = (fs::metadata(&image.root)?, task.bundle_dir.join(UPPER));
-            chown(&upper, Some(root.uid()), Some(root.gid()))?;
-            fs::set_permissions(&upper, root.permissions())?;
-            fs::write(task.bundle_dir.join("config.json"), spec.to_json().to_string())
-        };
-        write().map_err(|e| format!("{}: {e}", task.bundle_dir.display()))?;
-        Ok((self.args(task.name, task.bundle_dir), [("PATH".to_owned(), search_path())].into()))
+        fs::write(bundle.join("config.json"), spec.to_json().to_string()).map_err(failed)?;
+        Ok((self.args(&task.name, bundle), [("PATH".to_owned(), search_path())].into()))
     }
 
     /// Builds a command that runs `command` in a container, with the user and environment of its
@@ -264,14 +261,40 @@ impl ContainerRuntime {
     }
 }
 
-/// Gives a container its own namespaces, and its bundle's name resolution files.
-fn isolate(spec: &mut RuntimeSpec, bundle: &Path, hostname: &str) {
-    let in_bundle = |name: &str| bundle.join(name).display().to_string();
-    let network = in_bundle(NAMESPACE_LINK);
-    spec.namespaces = Some(Namespaces { hostname: hostname.into(), network });
-    spec.bind_mounts.retain(|(_, target)| !HOST_FILES.contains(&target.as_str()));
-    spec.bind_mounts
-        .extend(network::ETC_FILES.map(|name| (in_bundle(name), format!("/etc/{name}"))));
+fn resolve_user(image: &Image, task: &ContainerTask) -> Result<User, String> {
+    let inside = |path: &str| read_in_image(&image.root, path).unwrap_or_default();
+    let (passwd, groups) = (inside("etc/passwd"), inside("etc/group"));
+    let name = task.user.clone().unwrap_or_else(|| image.config.user());
+    let mut user = User::resolve(&name, &passwd, &groups)?;
+    for group in &task.options.group_add {
+        user.groups.push(User::resolve(&format!("0:{group}"), &passwd, &groups)?.gid);
+    }
+    Ok(user)
+}
+
+fn create_bundle(bundle: &Path, image: &Path) -> io::Result<()> {
+    // Mode 0700 keeps other host users away from the container's secrets and setuid programs.
+    DirBuilder::new().recursive(true).mode(0o700).create(bundle)?;
+    for dir in [ROOT, UPPER, WORK] {
+        fs::create_dir(bundle.join(dir))?;
+    }
+    // The overlay's root directory takes its owner and mode from the upper directory.
+    let (root, upper) = (fs::metadata(image)?, bundle.join(UPPER));
+    chown(&upper, Some(root.uid()), Some(root.gid()))?;
+    fs::set_permissions(&upper, root.permissions())
+}
+
+/// Returns the mounts of the name resolution files: the bundle's for an isolated container, and
+/// otherwise the machine's.
+fn name_files(task: &ContainerTask) -> Vec<RuntimeMount> {
+    let bind = |file: PathBuf, path: &str| RuntimeMount::bind(file.display().to_string(), path, true);
+    if task.hostname.is_some() {
+        let own = |name: &str| bind(task.bundle_dir.join(name), &format!("/etc/{name}"));
+        network::ETC_FILES.map(own).into()
+    } else {
+        let found = |path: &&str| Some(bind(fs::canonicalize(path).ok()?, path));
+        HOST_FILES.iter().filter_map(found).collect()
+    }
 }
 
 /// One line of the runtime's JSON log.

@@ -1,36 +1,12 @@
-//! Makes directories of the node usable by a task's user, inside or outside a container.
+//! Makes directories of the node reachable for a task's user outside a container.
 
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind_recursive, mount_change};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use std::collections::BTreeSet;
-use std::fs::{self, File, Metadata, Permissions};
+use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
-use synod_oci::User;
-
-/// Gives an empty volume the mode and owner of the image's directory at `path`. The container's user
-/// gets it if that directory is missing or belongs to root.
-pub(crate) fn adopt_if_empty(
-    volume: &Path,
-    image: &Path,
-    path: &str,
-    user: &User,
-) -> io::Result<()> {
-    if fs::read_dir(volume)?.next().is_some() {
-        return Ok(());
-    }
-    let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
-    let inside = openat2(File::open(image)?, path, flags, Mode::empty(), ResolveFlags::IN_ROOT);
-    let inside = inside.ok().and_then(|dir| File::from(dir).metadata().ok());
-    let owner = inside.as_ref().filter(|dir| dir.uid() != 0).map(|dir| (dir.uid(), dir.gid()));
-    let (uid, gid) = owner.unwrap_or((user.uid, user.gid));
-    chown(volume, Some(uid), Some(gid))?;
-    let mode = inside.map_or(Permissions::from_mode(0o755), |dir| dir.permissions());
-    fs::set_permissions(volume, mode)
-}
 
 /// Makes `dirs` reachable under their own paths for a user who may not search all their ancestors,
 /// such as the node's data directory. `may_search` says which directories that user can pass.

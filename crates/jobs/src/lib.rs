@@ -45,7 +45,7 @@ pub use model::detail::{FinishedRun, JobDetail, TaskDetail};
 pub use model::drain::Drain;
 pub use model::dry_run::DryRun;
 pub use model::event::{JobEvent, ScalingSignal};
-pub use model::isolation::{CommandCheck, Isolation, RELAY_PORT};
+pub use model::isolation::{CommandCheck, Isolation, NetworkMembership, RELAY_PORT};
 pub use model::lifecycle::{CheckSettings, StopSettings};
 pub use model::locality::{DataLocality, S3_URL_VARIABLE};
 pub use model::node_state::{NodeRecord, NodeState, NodeStatus, NodeUpkeep};

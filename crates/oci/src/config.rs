@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
-/// Docker's default `DEFAULT_PATH`, for images that set none.
+/// Docker's default `PATH`, for images that set none.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The parts of an image configuration that are needed to start a container.
@@ -81,13 +81,21 @@ impl ImageConfig {
     }
 
     /// Returns the program and its arguments. As with `docker run`, `overrides` replaces the image's
-    /// `CMD` and follows its `ENTRYPOINT`.
-    pub fn command(&self, overrides: &[String]) -> Result<Vec<String>, String> {
+    /// `CMD` and follows the entry point, and an `entrypoint` that is not empty drops the `CMD`.
+    pub fn command(
+        &self,
+        entrypoint: Option<&[String]>,
+        overrides: &[String],
+    ) -> Result<Vec<String>, String> {
         let start = self.exec_config();
-        let own = start.cmd.unwrap_or_default();
-        let rest = if overrides.is_empty() { own } else { overrides.to_vec() };
-        let all: Vec<String> =
-            start.entrypoint.unwrap_or_default().into_iter().chain(rest).collect();
+        let keeps_cmd = overrides.is_empty() && entrypoint.is_none_or(<[String]>::is_empty);
+        let rest = if keeps_cmd { start.cmd.unwrap_or_default() } else { overrides.to_vec() };
+        let mut all = entrypoint.map(<[String]>::to_vec).or(start.entrypoint).unwrap_or_default();
+        // Docker's way to say that there is no entry point.
+        if all == [""] {
+            all.clear();
+        }
+        all.extend(rest);
         if all.first().is_some_and(|program| !program.is_empty()) {
             Ok(all)
         } else {
@@ -161,14 +169,17 @@ mod tests {
     fn entrypoint_and_cmd_combine_as_in_docker_run() {
         let words = |words: &str| words.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let both = config(r#"{"Entrypoint":["/run","-x"],"Cmd":["a"]}"#);
-        assert_eq!(both.command(&[]), Ok(words("/run -x a")));
-        assert_eq!(both.command(&words("b c")), Ok(words("/run -x b c")));
+        assert_eq!(both.command(None, &[]), Ok(words("/run -x a")));
+        assert_eq!(both.command(None, &words("b c")), Ok(words("/run -x b c")));
+        assert_eq!(both.command(Some(&words("sh")), &[]), Ok(words("sh")));
+        assert_eq!(both.command(Some(&[]), &[]), Ok(words("a")));
+        assert_eq!(both.command(Some(&words("")), &words("b")), Ok(words("b")));
         let plain = config(r#"{"Entrypoint":null,"Cmd":["a","b"]}"#);
-        assert_eq!(plain.command(&[]), Ok(words("a b")));
-        assert_eq!(plain.command(&words("sh")), Ok(words("sh")));
+        assert_eq!(plain.command(None, &[]), Ok(words("a b")));
+        assert_eq!(plain.command(None, &words("sh")), Ok(words("sh")));
         let none = ImageConfig::parse(b"{}").expect("one without a start");
-        assert!(none.command(&[]).is_err_and(|why| why.contains("--command")));
-        assert_eq!(none.command(&words("sh")), Ok(words("sh")));
+        assert!(none.command(None, &[]).is_err_and(|why| why.contains("--command")));
+        assert_eq!(none.command(None, &words("sh")), Ok(words("sh")));
     }
 
     #[test]

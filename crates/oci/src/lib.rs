@@ -7,14 +7,20 @@
 
 mod config;
 mod manifest;
+mod options;
 mod reference;
+mod seccomp;
 mod spec;
 mod user;
 
 pub use config::{ImageConfig, ImageHealthCheck};
-pub use manifest::{Descriptor, MANIFEST_MAX, MEDIA_TYPES, Manifest, Platform};
+pub use manifest::{Descriptor, MANIFEST_MAX, MEDIA_TYPES, Manifest, Platform, Referrer};
+pub use options::{
+    CONTENT_BYTES_MAX, CONTENT_ENTRY, ContainerOptions, Content, FileAccess, MOUNTS_MAX, Mount,
+    MountSource, Ulimit, VolumeSeed,
+};
 pub use reference::{Digest, ImageReference, validate_name, validate_tag};
-pub use spec::{Namespaces, RuntimeSpec};
+pub use spec::{Namespaces, RuntimeMount, RuntimeSpec};
 pub use user::User;
 
 /// Reads `null` as the default value. Go programs write it for empty lists and unset fields.

@@ -2,6 +2,7 @@
 
 use crate::Digest;
 use serde::Deserialize;
+use serde_json::{Value, json};
 
 /// The maximum manifest size in bytes, as in Docker's registry.
 pub const MANIFEST_MAX: usize = 4 << 20;
@@ -105,6 +106,33 @@ impl Manifest {
             }
             Manifest::Index(all) => all.iter().collect(),
         }
+    }
+}
+
+/// A manifest that is about another one, such as a signature.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Referrer {
+    /// The manifest that it is about, which need not exist.
+    pub subject: Digest,
+    /// Its entry in the subject's list of referrers.
+    pub descriptor: Value,
+}
+
+impl Referrer {
+    /// Reads a valid manifest whose digest is `digest`. Returns `None` if it has no subject.
+    pub fn parse(media_type: &str, digest: &Digest, text: &[u8]) -> Option<Referrer> {
+        let document: Value = serde_json::from_slice(text).ok()?;
+        let subject = document["subject"]["digest"].as_str()?.parse().ok()?;
+        let mut descriptor =
+            json!({ "mediaType": media_type, "digest": digest, "size": text.len() });
+        let own = document["artifactType"].as_str().filter(|kind| !kind.is_empty());
+        if let Some(kind) = own.or(document["config"]["mediaType"].as_str()) {
+            descriptor["artifactType"] = kind.into();
+        }
+        if document["annotations"].is_object() {
+            descriptor["annotations"] = document["annotations"].clone();
+        }
+        Some(Referrer { subject, descriptor })
     }
 }
 

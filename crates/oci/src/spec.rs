@@ -1,12 +1,12 @@
 //! The OCI runtime spec (`config.json`) for runc and crun. Containers get Docker's default
 //! privileges. They share the host's network, PID and UTS namespaces unless they are isolated.
 
-use crate::User;
+use crate::{ContainerOptions, User, seccomp};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Docker's default capabilities without `NET_RAW`, which would allow sniffing the host network.
-const CAPABILITIES: [&str; 13] = [
+pub(crate) const CAPABILITIES: [&str; 13] = [
     "CAP_AUDIT_WRITE",
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
@@ -22,7 +22,7 @@ const CAPABILITIES: [&str; 13] = [
     "CAP_SYS_CHROOT",
 ];
 /// Paths hidden from the container.
-const MASKED: [&str; 10] = [
+const MASKED: [&str; 11] = [
     "/proc/acpi",
     "/proc/asound",
     "/proc/kcore",
@@ -32,12 +32,13 @@ const MASKED: [&str; 10] = [
     "/proc/scsi",
     "/proc/timer_list",
     "/proc/timer_stats",
+    "/sys/devices/virtual/powercap",
     "/sys/firmware",
 ];
 const READ_ONLY: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 /// The destination, type and options of each standard mount.
-const MOUNTS: [(&str, &str, &[&str]); 7] = [
+const MOUNTS: [(&str, &str, &[&str]); 6] = [
     ("/proc", "proc", &["nosuid", "noexec", "nodev"]),
     ("/dev", "tmpfs", &["nosuid", "strictatime", "mode=755", "size=65536k"]),
     (
@@ -48,8 +49,9 @@ const MOUNTS: [(&str, &str, &[&str]); 7] = [
     ("/sys", "sysfs", &["nosuid", "noexec", "nodev", "ro"]),
     ("/sys/fs/cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", "ro"]),
     ("/dev/mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
-    ("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", "size=65536k"]),
 ];
+/// Docker's default size of `/dev/shm`, bytes.
+const SHM_BYTES: u64 = 64 << 20;
 
 /// The settings of a container with PID, UTS and network namespaces of its own.
 #[derive(Clone, Debug)]
@@ -75,30 +77,79 @@ pub struct RuntimeSpec {
     pub working_dir: String,
     /// The user to run as.
     pub user: User,
-    /// The cgroup path, relative to the runtime's cgroup.
-    pub cgroup: String,
-    /// Read-only bind mounts, as (host path, container path).
-    pub bind_mounts: Vec<(String, String)>,
-    /// Writable bind mounts, as (host path, container path).
-    pub volumes: Vec<(String, String)>,
+    /// The cgroup path, relative to the runtime's cgroup. With `None`, the container stays in the
+    /// runtime's cgroup, where nothing limits its access to devices.
+    pub cgroup: Option<String>,
+    /// Mounts besides the standard ones. Of two with the same path, the later one is seen.
+    pub mounts: Vec<RuntimeMount>,
+    /// Privileges and limits. Its `mounts`, `entrypoint`, `working_dir` and `group_add` are not read,
+    /// since the other fields already reflect them.
+    pub options: ContainerOptions,
+}
+
+/// A mount, as the runtime performs it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RuntimeMount {
+    path: String,
+    kind: &'static str,
+    source: String,
+    options: Vec<String>,
+}
+
+impl RuntimeMount {
+    /// Shows the machine's file or directory `source` at `path`.
+    pub fn bind(source: String, path: &str, read_only: bool) -> RuntimeMount {
+        let options = ["rbind", if read_only { "ro" } else { "rw" }, "rprivate", "nodev"];
+        let options = options.map(str::to_owned).into();
+        RuntimeMount { path: path.into(), kind: "bind", source, options }
+    }
+
+    /// Mounts a file system in memory at `path`. `overrides` follow Docker's default options.
+    pub fn tmpfs(path: &str, overrides: &[String]) -> RuntimeMount {
+        let defaults = ["nosuid", "noexec", "nodev"].map(str::to_owned);
+        let options = defaults.into_iter().chain(overrides.iter().cloned()).collect();
+        RuntimeMount { path: path.into(), kind: "tmpfs", source: "tmpfs".into(), options }
+    }
+
+    fn to_json(&self) -> Value {
+        let RuntimeMount { path, kind, source, options } = self;
+        json!({ "destination": path, "type": kind, "source": source, "options": options })
+    }
 }
 
 impl RuntimeSpec {
+    fn capabilities(&self) -> BTreeSet<&str> {
+        let ContainerOptions { cap_add, cap_drop, .. } = &self.options;
+        let mut all = BTreeSet::from(CAPABILITIES);
+        all.extend(self.namespaces.as_ref().map(|_| "CAP_NET_RAW"));
+        all.retain(|name| !cap_drop.iter().any(|dropped| dropped == name || dropped == "CAP_ALL"));
+        all.extend(cap_add.iter().map(String::as_str));
+        if self.cgroup.is_none() {
+            all.remove("CAP_MKNOD");
+        }
+        all
+    }
+
+    fn all_mounts(&self) -> Vec<Value> {
+        let standard = |(path, kind, options): &(&str, &str, &[&str])| json!({ "destination": path, "type": kind, "source": kind, "options": options });
+        let size = format!("size={}", self.options.shm_size.unwrap_or(SHM_BYTES));
+        let shm = RuntimeMount::tmpfs("/dev/shm", &["mode=1777".into(), size]);
+        let mut own: Vec<&RuntimeMount> = [&shm].into_iter().chain(&self.mounts).collect();
+        // A mount inside another one comes after it.
+        own.sort_by_key(|mount| mount.path.trim_end_matches('/').matches('/').count());
+        MOUNTS.iter().map(standard).chain(own.into_iter().map(RuntimeMount::to_json)).collect()
+    }
+
     /// Returns the contents of `config.json`.
     pub fn to_json(&self) -> Value {
-        let mount = |(target, kind, options): &(&str, &str, &[&str])| json!({ "destination": target, "type": kind, "source": kind, "options": options });
-        let bind = |(file, target): &(String, String)| {
-            let options = ["bind", "ro", "rprivate"];
-            json!({ "destination": target, "type": "bind", "source": file, "options": options })
-        };
-        let volume = |(dir, target): &(String, String)| {
-            let options = ["rbind", "rw", "rprivate"];
-            json!({ "destination": target, "type": "bind", "source": dir, "options": options })
-        };
-        let mounts = MOUNTS.iter().map(mount).chain(self.volumes.iter().map(volume));
-        let mounts = mounts.chain(self.bind_mounts.iter().map(bind));
         let env = self.env.iter().map(|(name, value)| format!("{name}={value}"));
         let User { uid, gid, groups, .. } = &self.user;
+        let capabilities = self.capabilities();
+        let amount = |limit: i64| u64::try_from(limit).unwrap_or(u64::MAX);
+        let rlimits = self.options.ulimits.iter().map(|(name, limit)| {
+            let kind = format!("RLIMIT_{}", name.to_ascii_uppercase());
+            json!({ "type": kind, "soft": amount(limit.soft), "hard": amount(limit.hard) })
+        });
         let mut document = json!({
             "ociVersion": "1.0.2",
             "process": {
@@ -108,22 +159,28 @@ impl RuntimeSpec {
                 "env": env.collect::<Vec<_>>(),
                 "cwd": self.working_dir,
                 "capabilities": {
-                    "bounding": CAPABILITIES,
-                    "effective": CAPABILITIES,
-                    "permitted": CAPABILITIES,
+                    "bounding": capabilities,
+                    "effective": capabilities,
+                    "permitted": capabilities,
                 },
+                "rlimits": rlimits.collect::<Vec<_>>(),
+                "noNewPrivileges": self.options.no_new_privileges,
             },
-            "root": { "path": self.root },
-            "mounts": mounts.collect::<Vec<_>>(),
+            "root": { "path": self.root, "readonly": self.options.read_only },
+            "mounts": self.all_mounts(),
             "linux": {
-                "cgroupsPath": self.cgroup,
-                // Runtimes add the default devices.
-                "resources": { "devices": [{ "allow": false, "access": "rwm" }] },
                 "namespaces": [{ "type": "mount" }, { "type": "ipc" }],
                 "maskedPaths": MASKED,
                 "readonlyPaths": READ_ONLY,
+                "seccomp": seccomp::profile(),
             },
         });
+        if let Some(cgroup) = &self.cgroup {
+            document["linux"]["cgroupsPath"] = json!(cgroup);
+            // Runtimes add the default devices.
+            document["linux"]["resources"] =
+                json!({ "devices": [{ "allow": false, "access": "rwm" }] });
+        }
         if let Some(Namespaces { hostname, network }) = &self.namespaces {
             document["hostname"] = json!(hostname);
             document["linux"]["namespaces"] = json!([
@@ -133,8 +190,10 @@ impl RuntimeSpec {
                 { "type": "uts" },
                 { "type": "network", "path": network },
             ]);
+            let mut sysctls = self.options.sysctls.clone();
             // Images whose user is not root expect to listen on port 80, as under Docker.
-            document["linux"]["sysctl"] = json!({ "net.ipv4.ip_unprivileged_port_start": "0" });
+            sysctls.entry("net.ipv4.ip_unprivileged_port_start".into()).or_insert("0".into());
+            document["linux"]["sysctl"] = json!(sysctls);
         }
         document
     }
@@ -144,38 +203,56 @@ impl RuntimeSpec {
 mod tests {
     use super::*;
 
-    #[test]
-    fn container_shares_the_host_network_unless_isolated() {
-        let user = User { uid: 33, gid: 34, groups: vec![40], home: "/srv".into() };
-        let spec = RuntimeSpec {
+    fn spec() -> RuntimeSpec {
+        RuntimeSpec {
             root: "/images/a".into(),
             command: vec!["httpd".into()],
             namespaces: None,
             env: [("PORT".into(), "80".into())].into(),
             working_dir: "/srv".into(),
-            user,
-            cgroup: "jobs/web.0.7".into(),
-            bind_mounts: vec![("/run/resolv.conf".into(), "/etc/resolv.conf".into())],
-            volumes: vec![("/volumes/db".into(), "/data".into())],
-        };
-        let document = spec.to_json();
+            user: User { uid: 33, gid: 34, groups: vec![40], home: "/srv".into() },
+            cgroup: Some("jobs/web.0.7".into()),
+            mounts: Vec::new(),
+            options: ContainerOptions::default(),
+        }
+    }
+
+    #[test]
+    fn container_shares_the_host_network_unless_isolated() {
+        let document = spec().to_json();
         let namespaces = document["linux"]["namespaces"].to_string();
         assert!(!namespaces.contains("network") && !namespaces.contains("pid"), "{namespaces}");
         assert_eq!(document["process"]["env"], json!(["PORT=80"]));
         assert_eq!(document["process"]["user"]["additionalGids"], json!([40]));
-        let last = document["mounts"].as_array().and_then(|all| all.last()).expect("a mount");
-        assert_eq!(last["options"][1], "ro");
-        let volume = &document["mounts"][MOUNTS.len()];
-        assert_eq!(
-            (&volume["destination"], &volume["options"][1]),
-            (&json!("/data"), &json!("rw"))
-        );
         assert_eq!(document["linux"]["cgroupsPath"], "jobs/web.0.7");
 
         let namespaces = Some(Namespaces { hostname: "web-0".into(), network: "/b/netns".into() });
-        let isolated = RuntimeSpec { namespaces, ..spec }.to_json();
+        let isolated = RuntimeSpec { namespaces, ..spec() }.to_json();
         assert_eq!(isolated["hostname"], "web-0");
         assert_eq!(isolated["linux"]["namespaces"][2]["type"], "pid");
         assert_eq!(isolated["linux"]["namespaces"][4]["path"], "/b/netns");
+    }
+
+    #[test]
+    fn a_mount_follows_the_one_that_contains_it() {
+        let mounts = vec![
+            RuntimeMount::bind("/volumes/modules".into(), "/app/lib/modules", false),
+            RuntimeMount::bind("/bundle/0".into(), "/app", true),
+        ];
+        let all = RuntimeSpec { mounts, ..spec() }.all_mounts();
+        let own: Vec<&Value> = all[MOUNTS.len()..].iter().map(|one| &one["destination"]).collect();
+        assert_eq!(json!(own), json!(["/app", "/dev/shm", "/app/lib/modules"]));
+        assert_eq!(all[MOUNTS.len()]["options"][1], "ro");
+    }
+
+    #[test]
+    fn capabilities_are_dropped_and_then_added() {
+        let mut spec = spec();
+        assert!(spec.capabilities().contains("CAP_MKNOD"));
+        spec.cgroup = None;
+        assert!(!spec.capabilities().contains("CAP_MKNOD"));
+        spec.options.cap_drop = vec!["CAP_ALL".into()];
+        spec.options.cap_add = vec!["CAP_CHOWN".into()];
+        assert_eq!(spec.capabilities(), BTreeSet::from(["CAP_CHOWN"]));
     }
 }

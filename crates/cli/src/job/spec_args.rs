@@ -339,11 +339,7 @@ fn one_off_job(service: &Job) -> Job {
     let (env, env_from) = (service.env.clone(), service.env_from.clone());
     let (image, constraints) = (service.image.clone(), service.constraints.clone());
     let user = service.user.clone();
-    // It can call the application's services, but answers to no name.
-    let isolation = service.isolation.as_ref().map(|isolation| synod_jobs::Isolation {
-        application: isolation.application.clone(),
-        ..synod_jobs::Isolation::default()
-    });
+    let isolation = service.isolation.as_ref().map(synod_jobs::Isolation::for_one_off);
     Job {
         cores_milli,
         memory,

@@ -11,6 +11,7 @@
 mod names;
 mod namespace;
 mod relay;
+mod udp;
 
 pub use names::{NameTable, Services};
 pub use relay::Endpoint;
@@ -22,7 +23,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +58,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The settings of a container's network.
-#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct NetworkSpec {
     /// The container's bundle directory.
     pub dir: PathBuf,
@@ -67,13 +68,28 @@ pub struct NetworkSpec {
     pub relay: Option<SocketAddr>,
     /// The published ports, as (host port, container port).
     pub published: Vec<(u16, u16)>,
+    /// The same for UDP.
+    #[serde(default)]
+    pub published_udp: Vec<(u16, u16)>,
+    /// The address of each host port that is not open on all addresses.
+    #[serde(default)]
+    pub addresses: Vec<(u16, IpAddr)>,
+    /// Whether the container may connect only to services.
+    #[serde(default)]
+    pub is_internal: bool,
 }
 
 impl NetworkSpec {
     /// Creates settings with a new key and no open ports.
     pub fn new(dir: &Path) -> io::Result<NetworkSpec> {
         let key = NetworkSpec::random_key()?;
-        Ok(NetworkSpec { dir: dir.to_owned(), key, relay: None, published: Vec::new() })
+        Ok(NetworkSpec { dir: dir.to_owned(), key, ..NetworkSpec::default() })
+    }
+
+    /// Returns the address at which a published host port is opened.
+    fn host_address(&self, port: u16) -> SocketAddr {
+        let ip = self.addresses.iter().find(|(own, _)| *own == port).map(|(_, ip)| *ip);
+        SocketAddr::new(ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port)
     }
 
     /// Returns the key that other relays must present now.
@@ -175,10 +191,14 @@ async fn run(
 ) -> io::Result<()> {
     let namespace = Namespace::create()?;
     let mut uplink = namespace.connect_uplink().await?;
-    namespace.redirect_services().await?;
+    namespace.redirect_services(spec.is_internal).await?;
     let link = spec.dir.join(NAMESPACE_LINK);
     let _ = std::fs::remove_file(&link);
     std::os::unix::fs::symlink(namespace.path(), link)?;
+    let namespace = Arc::new(namespace);
+    for &(port, target) in &spec.published_udp {
+        udp::publish(namespace.clone(), spec.host_address(port), target)?;
+    }
     Relay::start(namespace, spec, connections)?;
     let _ = ready.send(());
     let error = uplink.exited().await;

@@ -30,16 +30,24 @@ pub struct NameTable {
     /// The other names. The position determines the virtual address. Programs cache addresses, so
     /// entries are only ever appended.
     services: Vec<(String, Vec<Endpoint>)>,
+    /// Names with fixed addresses, as (name, address).
+    #[serde(default)]
+    extra_hosts: Vec<(String, String)>,
 }
 
 impl NameTable {
     /// Writes a new container's name resolution files into its bundle `dir`.
-    pub fn create(dir: &Path, hostname: &str, names: &[String]) -> io::Result<NameTable> {
+    pub fn create(
+        dir: &Path,
+        hostname: &str,
+        names: &[String],
+        extra_hosts: &[(String, String)],
+    ) -> io::Result<NameTable> {
         let machine = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
         write_in_place(dir.join(RESOLV_CONF), &resolv_conf(&machine))?;
         write_in_place(dir.join(HOSTNAME), &format!("{hostname}\n"))?;
         let own = [hostname.to_owned()].into_iter().chain(names.iter().cloned()).collect();
-        let table = NameTable { own, services: Vec::new() };
+        let table = NameTable { own, services: Vec::new(), extra_hosts: extra_hosts.to_vec() };
         table.save(dir)?;
         Ok(table)
     }
@@ -63,7 +71,8 @@ impl NameTable {
         let is_new = |name: &&String| !self.own.contains(name) && !known().any(|old| old == *name);
         let names = known().chain(services.keys().filter(is_new)).take(NAMES_MAX);
         let entry = |name: &String| (name.clone(), services.get(name).cloned().unwrap_or_default());
-        NameTable { own: self.own.clone(), services: names.map(entry).collect() }
+        let (own, extra_hosts) = (self.own.clone(), self.extra_hosts.clone());
+        NameTable { own, services: names.map(entry).collect(), extra_hosts }
     }
 
     /// Returns the healthy instances behind a virtual address, or `None` if no name has it.
@@ -74,6 +83,7 @@ impl NameTable {
 
     fn hosts(&self) -> String {
         let mut text = String::from("127.0.0.1 localhost\n::1 localhost ip6-localhost\n");
+        text.extend(self.extra_hosts.iter().map(|(name, address)| format!("{address} {name}\n")));
         let own = self.own.iter().map(|name| (OWN_ADDRESS, name));
         let addresses = (FIRST_VIRTUAL_ADDRESS.to_bits()..).map(Ipv4Addr::from_bits);
         let others = addresses.zip(self.services.iter().map(|(name, _)| name));
@@ -112,7 +122,7 @@ mod tests {
     #[test]
     fn a_name_keeps_its_address_when_others_come_and_go() {
         let dir = tempfile::tempdir().expect("a directory");
-        let table = NameTable::create(dir.path(), "web-0", &["web".into()]).expect("the files");
+        let table = NameTable::create(dir.path(), "web-0", &["web".into()], &[]).expect("the files");
         let first = table.updated(&services(&["db", "web"]));
         first.updated(&services(&["cache"])).save(dir.path()).expect("it is saved");
         let second = NameTable::load(dir.path()).expect("it is loaded");

@@ -1,6 +1,6 @@
 //! A container's network namespace, its uplink and its redirect rules.
 
-use super::{FIRST_VIRTUAL_ADDRESS, LINK_RANGE, REDIRECT_PORT, VIRTUAL_RANGE};
+use super::{FIRST_VIRTUAL_ADDRESS, LINK_RANGE, OWN_ADDRESS, REDIRECT_PORT, VIRTUAL_RANGE};
 use crate::runtime::search_path;
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 use std::fs::File;
@@ -91,14 +91,21 @@ impl Namespace {
     }
 
     /// Sends TCP connections to virtual addresses to the relay, and rejects other protocols.
-    pub async fn redirect_services(&self) -> io::Result<()> {
+    /// With `is_internal`, also rejects everything that would leave by the uplink.
+    pub async fn redirect_services(&self, is_internal: bool) -> io::Result<()> {
+        // A redirected connection has a loopback address by the time it is filtered.
+        let outbound = if is_internal {
+            format!("ip daddr != 127.0.0.0/8 ip daddr != {OWN_ADDRESS} ct state new reject;")
+        } else {
+            String::new()
+        };
         let virtual_address = format!("ip daddr {VIRTUAL_RANGE} meta l4proto");
         let rules = format!(
             "table ip synod {{ \
              chain services {{ type nat hook output priority -100; \
              {virtual_address} tcp redirect to :{REDIRECT_PORT}; }}; \
              chain others {{ type filter hook output priority 0; \
-             {virtual_address} != tcp reject; }}; }}"
+             {virtual_address} != tcp reject; {outbound} }}; }}"
         );
         let mut command = Command::new("nft");
         command.arg(rules).env("PATH", search_path());

@@ -83,7 +83,7 @@ enum Source {
 
 /// One container's relay.
 pub(super) struct Relay {
-    namespace: Namespace,
+    namespace: Arc<Namespace>,
     spec: NetworkSpec,
     connections: Arc<Semaphore>,
     /// Counts calls, so that they go to a service's instances in turn.
@@ -93,7 +93,7 @@ pub(super) struct Relay {
 impl Relay {
     /// Opens all listeners, and serves them on the current runtime.
     pub fn start(
-        namespace: Namespace,
+        namespace: Arc<Namespace>,
         spec: NetworkSpec,
         connections: Arc<Semaphore>,
     ) -> io::Result<()> {
@@ -103,8 +103,7 @@ impl Relay {
             listeners.push((listen_on_host(address)?, Source::Relay));
         }
         for &(port, target) in &spec.published {
-            let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
-            listeners.push((listen_on_host(address)?, Source::Published(target)));
+            listeners.push((listen_on_host(spec.host_address(port))?, Source::Published(target)));
         }
         let relay = Arc::new(Relay { namespace, spec, connections, turn: AtomicUsize::new(0) });
         for (listener, source) in listeners {

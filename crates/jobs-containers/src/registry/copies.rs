@@ -3,7 +3,7 @@
 use super::Registry;
 use std::io::ErrorKind;
 use synod_oci::{Descriptor, Digest, ImageReference};
-use synod_s3::client::ImageCopy;
+use synod_s3::client::{ImageCopy, RegistryLogin};
 
 const DOCKER_HUB: &str = "registry-1.docker.io";
 const DOCKER_HUB_NAMES: [&str; 3] = ["docker.io", "index.docker.io", DOCKER_HUB];
@@ -20,7 +20,7 @@ fn origin(reference: &ImageReference) -> (&str, String) {
 
 /// Returns the repository and tag of an image's copy. The repository begins with the host, so that
 /// equal names in two registries stay apart.
-fn copy_name(reference: &ImageReference) -> (String, String) {
+pub(super) fn copy_name(reference: &ImageReference) -> (String, String) {
     let name = &reference.name;
     let name = match reference.registry.as_deref() {
         None => name.clone(),
@@ -36,7 +36,7 @@ fn copy_name(reference: &ImageReference) -> (String, String) {
 
 impl Registry {
     /// Parses a reference, and drops its host if that is this registry.
-    fn parse_reference(&self, text: &str) -> Result<ImageReference, String> {
+    pub(super) fn parse_reference(&self, text: &str) -> Result<ImageReference, String> {
         let mut reference: ImageReference = text.parse()?;
         reference.registry.take_if(|host| self.is_own(host));
         Ok(reference)
@@ -63,12 +63,13 @@ impl Registry {
         Ok((!self.is_own(host)).then(|| host.to_owned()))
     }
 
-    /// Copies a public image from its registry for nodes of these architectures, and returns the
+    /// Copies an image from its registry for nodes of these architectures, and returns the
     /// copy's digest. `on_blob` gets the size of each blob that is transferred.
     pub async fn pull(
         &self,
         text: &str,
         architectures: &[String],
+        login: Option<RegistryLogin>,
         on_blob: &dyn Fn(u64),
     ) -> Result<Digest, String> {
         let reference: ImageReference = text.parse()?;
@@ -81,6 +82,7 @@ impl Registry {
             copy_repository: &copy_repository,
             copy_tag: &copy_tag,
             architectures,
+            login,
         };
         let on_blob = |blob: &Descriptor| on_blob(blob.size);
         copy.run(self.buckets.account(), &on_blob).await

@@ -235,6 +235,8 @@ fn create_v2_parent(own: &Path, name: &str) -> io::Result<PathBuf> {
     let dir = own.join(name);
     std::fs::create_dir_all(&dir)?;
     write(&dir, "cgroup.subtree_control", "+memory +cpu +pids")?;
+    // A task's `memory.low` counts only as far as its parent's does.
+    write(&dir, "memory.low", "max")?;
     Ok(dir)
 }
 

@@ -15,6 +15,7 @@ use synod_client::Client;
 use synod_jobs_containers::{
     ContainerRuntime, ContainerTask, Image, ImageCache, Network, PinnedImage, Registry,
 };
+use synod_oci::{ContainerOptions, MountSource};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -86,7 +87,7 @@ impl ContainerSupport {
 
     /// Keeps an isolated container's service names current until the result is dropped.
     fn publish_names(&self, client: &Client, job: &Job, bundle: &Path) -> Option<JoinSet<()>> {
-        Some(self.directory.publish(client, &job.isolation.as_ref()?.application, bundle))
+        Some(self.directory.publish(client, job.isolation.as_ref()?, bundle))
     }
 }
 
@@ -129,6 +130,22 @@ impl Prepared {
     }
 }
 
+/// Reads the cluster's files that a container mounts, such as its secrets.
+async fn read_mounted_files(
+    shared: &AgentContext,
+    options: &ContainerOptions,
+) -> Result<BTreeMap<String, Vec<u8>>, String> {
+    let mut all = BTreeMap::new();
+    for mount in &options.mounts {
+        let MountSource::File { name, .. } = &mount.source else { continue };
+        let describe = |why: &str| format!("{}: the cluster's file {name:?} {why}", mount.path);
+        let node = shared.session.files().get(name).await;
+        let node = node.map_err(|e| describe(&format!("cannot be read: {e}")))?;
+        all.insert(name.clone(), node.ok_or_else(|| describe("does not exist"))?.contents.to_vec());
+    }
+    Ok(all)
+}
+
 /// A task's container.
 pub(crate) struct Container {
     runtime: ContainerRuntime,
@@ -167,25 +184,36 @@ impl Container {
         let volumes: Vec<_> = mounts.map(|(dir, v)| (dir.join(DATA_DIR), v.path.clone())).collect();
         let mut isolated = None;
         if let Some(isolation) = &job.isolation {
-            let peers = containers.directory.peers(&shared.client, &isolation.application).await?;
+            let peers = containers.directory.peers(&shared.client, isolation).await?;
             let (node, image) = (&shared.settings.address, &files.config);
             let task =
                 IsolatedTask::new(job, isolation, image, &dir, node, &peers.secret, &mut env);
             isolated = Some((task.map_err(|e| e.to_string())?, peers.services));
         }
+        let options = job.isolation.as_ref().map(|isolation| isolation.container.clone());
+        let options = options.unwrap_or_default();
+        let mut registry = None;
+        if options.mounts.iter().any(|mount| mount.content().is_some()) {
+            registry = Some(Registry::discover(&shared.client, &shared.settings.name).await?);
+        }
         let task = ContainerTask {
-            name: &name,
-            bundle_dir: &dir,
-            hostname: isolated.as_ref().map(|(isolated, _)| isolated.hostname.as_str()),
-            command: &job.command,
-            user: job.user.as_deref(),
-            volumes: &volumes,
-            env: &env,
-            cgroup: &cgroup.path(),
+            name: name.clone(),
+            bundle_dir: dir.clone(),
+            hostname: isolated.as_ref().map(|(isolated, _)| isolated.hostname.clone()),
+            command: job.command.clone(),
+            user: job.user.clone(),
+            volumes,
+            env,
+            cgroup: cgroup.path(),
+            files: read_mounted_files(shared, &options).await?,
+            options,
+            registry,
         };
-        let (start, env) = containers.runtime.prepare(&files, &task).map_err(failed)?;
+        let (runtime, unpacked) = (containers.runtime.clone(), files.clone());
+        let prepared = tokio::task::spawn_blocking(move || runtime.prepare(&unpacked, &task)).await;
+        let (start, env) = prepared.map_err(|e| e.to_string())?.map_err(failed)?;
         if let Some(((isolated, services), isolation)) = isolated.zip(job.isolation.as_ref()) {
-            let saved = isolated.save(&isolation.names, &services);
+            let saved = isolated.save(isolation, &services);
             saved.map_err(|e| format!("{}: {e}", dir.display()))?;
             spec.network = Some(Box::new(isolated.network));
         }
@@ -195,8 +223,9 @@ impl Container {
         let paths = [show(&files.root), show(&dir), "--".into()];
         spec.command = contain.chain(paths).chain(start).collect();
         spec.env = env;
-        // The runtime moves only the container's process into the cgroups.
-        spec.procs_files = Vec::new();
+        if containers.runtime.joins_cgroup() {
+            spec.procs_files = Vec::new();
+        }
         spec.stop_signal = spec.stop_signal.or(files.config.stop_signal());
         spec.pid_file = Some(ContainerRuntime::pid_file(&dir));
         let (runtime, image) = (containers.runtime.clone(), image.name.clone());

@@ -2,9 +2,9 @@
 //! current.
 
 use crate::agent::isolated::IsolatedTask;
-use crate::model::applications::{Applications, applications};
+use crate::model::applications::{Applications, applications, reachable};
 use crate::model::records::decode;
-use crate::{Job, JobRecord};
+use crate::{Isolation, Job, JobRecord};
 use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -57,12 +57,12 @@ impl Directory {
         self.0.get_or_init(start).clone()
     }
 
-    /// Returns an application's services and the relay secret.
-    pub async fn peers(&self, client: &Client, application: &str) -> Result<Peers, String> {
+    /// Returns the services that a container reaches, and the relay secret.
+    pub async fn peers(&self, client: &Client, isolation: &Isolation) -> Result<Peers, String> {
         let mut updates = self.subscribe(client);
         let loaded = async { updates.wait_for(Option::is_some).await.is_ok() };
         let _ = tokio::time::timeout(LOAD_TIMEOUT, loaded).await;
-        peers_of(&mut updates, application).ok_or_else(|| {
+        peers_of(&mut updates, isolation).ok_or_else(|| {
             format!(
                 "this node cannot list the application's services; it must read {SERVICES}, and \
                  write {JOBS}"
@@ -71,19 +71,19 @@ impl Directory {
     }
 
     /// Keeps the names in a container's bundle current until the result is dropped.
-    pub fn publish(&self, client: &Client, application: &str, bundle: &Path) -> JoinSet<()> {
+    pub fn publish(&self, client: &Client, isolation: &Isolation, bundle: &Path) -> JoinSet<()> {
         let mut task = JoinSet::new();
-        task.spawn(publish(self.subscribe(client), application.to_owned(), bundle.to_owned()));
+        task.spawn(publish(self.subscribe(client), isolation.clone(), bundle.to_owned()));
         task
     }
 }
 
-fn peers_of(updates: &mut Updates, application: &str) -> Option<Peers> {
+fn peers_of(updates: &mut Updates, isolation: &Isolation) -> Option<Peers> {
     let latest = updates.borrow_and_update();
     let (secret, all) = latest.as_ref()?;
     Some(Peers {
         secret: secret.clone(),
-        services: all.get(application).cloned().unwrap_or_default(),
+        services: reachable(all, isolation),
     })
 }
 
@@ -146,10 +146,10 @@ fn instances_of(instances: &Mirror, job: &str) -> Vec<InstanceRecord> {
     own.filter_map(|(_, entry)| InstanceRecord::decode(&entry.value)).collect()
 }
 
-async fn publish(mut updates: Updates, application: String, bundle: PathBuf) {
+async fn publish(mut updates: Updates, isolation: Isolation, bundle: PathBuf) {
     let (mut written, mut has_warned) = (None, false);
     loop {
-        let peers = peers_of(&mut updates, &application);
+        let peers = peers_of(&mut updates, &isolation);
         if let Some(new) = peers.as_ref().filter(|_| peers != written)
             && let Err(e) = IsolatedTask::update(&bundle, &new.secret, &new.services)
         {

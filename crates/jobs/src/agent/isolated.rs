@@ -45,7 +45,8 @@ impl IsolatedTask {
     ) -> io::Result<IsolatedTask> {
         let relay_id = NetworkSpec::random_key()?;
         let key = NetworkSpec::derive_key(secret, &relay_id);
-        let mut network = NetworkSpec { key, ..NetworkSpec::new(bundle)? };
+        let is_internal = isolation.internal;
+        let mut network = NetworkSpec { key, is_internal, ..NetworkSpec::new(bundle)? };
         // The job's first port is usually in `PORT`, but a mapped port is the image's own choice.
         let mut keeps_port = job.env.contains_key("PORT") || job.env_from.contains_key("PORT");
         for (index, port) in job.extras.ports.iter().enumerate() {
@@ -54,6 +55,13 @@ impl IsolatedTask {
             if port.name == RELAY_PORT {
                 network.relay = Some(SocketAddr::new(relay_ip(node_address), host));
                 continue;
+            }
+            network.addresses.extend(isolation.addresses.get(&port.name).map(|ip| (host, *ip)));
+            if let Some(target) = isolation.published_udp.get(&port.name) {
+                network.published_udp.push((host, *target));
+                if !isolation.published.contains_key(&port.name) {
+                    continue;
+                }
             }
             let target = isolation.published.get(&port.name).copied().or(image.exposed_port());
             keeps_port |= index == 0 && target.is_none();
@@ -76,9 +84,12 @@ impl IsolatedTask {
     }
 
     /// Writes the settings and the name resolution files into the bundle.
-    pub fn save(&self, own_names: &[String], services: &Services) -> io::Result<()> {
+    pub fn save(&self, isolation: &Isolation, services: &Services) -> io::Result<()> {
         let bundle = &self.network.dir;
-        NameTable::create(bundle, &self.hostname, own_names)?.updated(services).save(bundle)?;
+        let names: Vec<String> = isolation.all_names().cloned().collect();
+        let extra = isolation.extra_hosts.iter().map(|(name, ip)| (name.clone(), ip.to_string()));
+        let table = NameTable::create(bundle, &self.hostname, &names, &extra.collect::<Vec<_>>())?;
+        table.updated(services).save(bundle)?;
         std::fs::write(bundle.join(SETTINGS_FILE), encode(self))
     }
 

@@ -1,6 +1,6 @@
-//! Works out which instances the service names of each application lead to.
+//! Works out which instances the service names of each network lead to.
 
-use crate::Job;
+use crate::{Isolation, Job};
 use std::collections::BTreeMap;
 use synod_jobs_containers::{Endpoint, NetworkSpec, Services};
 use synod_kv_coordination::InstanceRecord;
@@ -9,7 +9,7 @@ use synod_kv_coordination::InstanceRecord;
 /// relay's key is derived from the ID and a secret.
 const RELAY_TAG: &str = "synod-relay=";
 
-/// The services of each application.
+/// The services of each network of the applications, by the network's ID.
 pub(crate) type Applications = BTreeMap<String, Services>;
 
 /// Returns the tag by which an instance announces its relay.
@@ -39,18 +39,59 @@ pub(crate) fn applications(
         let Some(isolation) = &job.isolation else { continue };
         let healthy: Vec<Endpoint> =
             instances(&job.name).into_iter().filter_map(|one| endpoint(one, secret)).collect();
-        let services = all.entry(isolation.application.clone()).or_default();
-        for name in &isolation.names {
-            services.entry(name.clone()).or_default().extend_from_slice(&healthy);
+        for (network, aliases) in isolation.network_ids() {
+            let services = all.entry(network).or_default();
+            for name in isolation.names.iter().chain(aliases) {
+                services.entry(name.clone()).or_default().extend_from_slice(&healthy);
+            }
         }
     }
     all
 }
 
+/// Returns the services that a container reaches: those on any of its networks.
+pub(crate) fn reachable(all: &Applications, isolation: &Isolation) -> Services {
+    let mut merged = Services::new();
+    let networks = isolation.network_ids();
+    for (name, endpoints) in networks.iter().filter_map(|(id, _)| all.get(id)).flatten() {
+        let known = merged.entry(name.clone()).or_default();
+        for endpoint in endpoints {
+            if !known.contains(endpoint) {
+                known.push(endpoint.clone());
+            }
+        }
+    }
+    merged
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Isolation;
+    use crate::NetworkMembership;
+
+    #[test]
+    fn a_container_reaches_only_the_services_on_its_networks() {
+        let on = |application: &str, name: &str, networks: &[&str]| {
+            let join = |network: &&str| NetworkMembership {
+                name: (*network).into(),
+                shared: *network == "edge",
+                aliases: vec![format!("{name}.{network}")],
+            };
+            Isolation {
+                application: application.into(),
+                names: vec![name.into()],
+                networks: networks.iter().map(join).collect(),
+                ..Isolation::default()
+            }
+        };
+        let (db, web) = (on("shop", "db", &["back"]), on("shop", "web", &["back", "edge"]));
+        let other = on("blog", "cache", &["back", "edge"]);
+        let job = |one: &Isolation| Job { is_service: true, isolation: Some(one.clone()), ..Job::default() };
+        let all = applications(&[&db, &web, &other].map(job), "secret", |_| Vec::new());
+        let names = |of: &Isolation| reachable(&all, of).into_keys().collect::<Vec<_>>().join(" ");
+        assert_eq!(names(&db), "db db.back web web.back");
+        assert_eq!(names(&other), "cache cache.back cache.edge web web.edge");
+    }
 
     #[test]
     fn names_lead_to_healthy_instances_of_the_same_application() {
@@ -81,8 +122,8 @@ mod tests {
         let key = NetworkSpec::derive_key("secret", "id");
         assert_ne!(key, NetworkSpec::derive_key("other", "id"));
         let healthy = Endpoint { address: "[::1]:3".into(), key };
-        assert_eq!(all["shop"], Services::from([("db".into(), vec![healthy])]));
-        assert_eq!(all["blog"], Services::from([("db".into(), vec![]), ("web".into(), vec![])]));
+        assert_eq!(all["shop/default"], Services::from([("db".into(), vec![healthy])]));
+        assert_eq!(all["blog/default"], Services::from([("db".into(), vec![]), ("web".into(), vec![])]));
         assert_eq!(all.len(), 2);
     }
 }

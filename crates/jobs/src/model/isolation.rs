@@ -1,15 +1,21 @@
 //! The part of the job spec that gives containers namespaces and a network of their own.
 
 use crate::Job;
+use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_jobs_placement::validate_name;
+use synod_oci::{ContainerOptions, MountSource};
 
 /// The name of the dynamic port on which an isolated service accepts connections from the other
 /// containers of its application. It is appended to the job's ports when the job is stored.
 pub const RELAY_PORT: &str = "synod-relay";
 /// Maximum number of names per service.
 const NAMES_MAX: usize = 32;
+/// Maximum number of networks per container.
+const NETWORKS_MAX: usize = 16;
+/// The network of a container that names none.
+const DEFAULT_NETWORK: &str = "default";
 /// The kernel's limit on a host name, bytes.
 const HOSTNAME_MAX: usize = 64;
 /// Maximum size of a health check's command, bytes.
@@ -32,15 +38,47 @@ pub struct Isolation {
     pub hostname: Option<String>,
     /// The container port behind each of the job's ports, by the port's name. The job's ports are
     /// the published ones: Compose's `8080:80` is `Port { name: "p80", number: Some(8080) }` in
-    /// `more.ports` and `"p80" => 80` here. A port that is not listed leads to the lowest TCP port
-    /// of the image's `EXPOSE`, or else to the same number. Only TCP is published.
+    /// `extras.ports` and `"p80" => 80` here. A port that is not listed leads to the lowest TCP port
+    /// of the image's `EXPOSE`, or else to the same number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub published: BTreeMap<String, u16>,
+    /// The same for UDP. A port that is listed only here is not published for TCP.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub published_udp: BTreeMap<String, u16>,
+    /// The machine's address on which a port is open, by the port's name. The default is all.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub addresses: BTreeMap<String, IpAddr>,
+    /// The networks whose services the container reaches, and on which it has its names. If there
+    /// are none, it is on the application's default network.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<NetworkMembership>,
+    /// Whether the container may connect only to services.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub internal: bool,
+    /// Additional lines of `/etc/hosts`, as (name, address).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub extra_hosts: Vec<(String, IpAddr)>,
+    /// The entry point, mounts, privileges and limits.
+    #[serde(default, skip_serializing_if = "ContainerOptions::is_empty")]
+    pub container: ContainerOptions,
     /// Overrides of the image's `HEALTHCHECK`. Only services are checked. Without a command from
     /// either, a service is healthy while one of its published ports accepts connections, or
     /// while it runs if it publishes none. The job's `check_path` replaces the image's command.
     #[serde(default, skip_serializing_if = "CommandCheck::is_empty")]
     pub health_check: CommandCheck,
+}
+
+/// A container's place on a network.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct NetworkMembership {
+    /// The network's name.
+    pub name: String,
+    /// Whether all applications that name the network share it. Otherwise it is this application's.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
+    /// The service's additional names on this network.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<String>,
 }
 
 /// A health check that runs a command in the container. A field that is not set has the value of
@@ -89,6 +127,48 @@ impl CommandCheck {
 }
 
 impl Isolation {
+    /// Returns the cluster-wide ID of each of the container's networks, with its aliases there.
+    pub(crate) fn network_ids(&self) -> Vec<(String, &[String])> {
+        if self.networks.is_empty() {
+            return vec![(format!("{}/{DEFAULT_NETWORK}", self.application), [].as_slice())];
+        }
+        let owner = |shared: bool| if shared { "" } else { self.application.as_str() };
+        let all = self.networks.iter();
+        all.map(|one| (format!("{}/{}", owner(one.shared), one.name), &one.aliases[..])).collect()
+    }
+
+    /// Returns the service's names and its aliases on all networks.
+    pub(crate) fn all_names(&self) -> impl Iterator<Item = &String> {
+        self.names.iter().chain(self.networks.iter().flat_map(|network| &network.aliases))
+    }
+
+    /// Returns the settings of a one-off job that works like this service. It can call the same
+    /// services and has the same files, but has no names, ports or volumes.
+    pub fn for_one_off(&self) -> Isolation {
+        let unnamed = |one: &NetworkMembership| NetworkMembership { aliases: Vec::new(), ..one.clone() };
+        let mut container = self.container.clone();
+        container.mounts.retain(|mount| !matches!(mount.source, MountSource::Volume(_)));
+        Isolation {
+            application: self.application.clone(),
+            networks: self.networks.iter().map(unnamed).collect(),
+            internal: self.internal,
+            extra_hosts: self.extra_hosts.clone(),
+            container,
+            ..Isolation::default()
+        }
+    }
+
+    fn validate_mounts(&self, job: &Job) -> Result<(), String> {
+        self.container.validate()?;
+        for mount in &self.container.mounts {
+            let has_volume = job.volumes.iter().any(|volume| volume.path == mount.path);
+            if has_volume && !matches!(mount.source, MountSource::Volume(_)) {
+                return Err(format!("mount {}: a volume has this path", mount.path));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the host name of one of the job's tasks.
     pub(crate) fn hostname_of(&self, job: &str, task: &str) -> String {
         let room = HOSTNAME_MAX.saturating_sub(task.len() + 1);
@@ -101,19 +181,27 @@ impl Isolation {
             return Err(format!("job {:?}: only a job with an image can be isolated", job.name));
         }
         validate_name("application", &self.application)?;
-        if self.names.len() > NAMES_MAX {
+        if self.all_names().count().max(self.extra_hosts.len()) > NAMES_MAX {
             return Err(format!("job {:?}: a service has at most {NAMES_MAX} names", job.name));
         }
-        for name in &self.names {
+        for name in self.all_names().chain(self.extra_hosts.iter().map(|(name, _)| name)) {
             validate_name("service name", name)?;
         }
+        if self.networks.len() > NETWORKS_MAX {
+            return Err(format!("job {:?}: it has at most {NETWORKS_MAX} networks", job.name));
+        }
+        for network in &self.networks {
+            validate_name("network", &network.name)?;
+        }
+        self.validate_mounts(job)?;
         if let Some(hostname) = &self.hostname {
             validate_name("hostname", hostname)?;
             if hostname.len() > HOSTNAME_MAX {
                 return Err(format!("hostname {hostname:?}: it has at most {HOSTNAME_MAX} bytes"));
             }
         }
-        if let Some((name, _)) = self.published.iter().find(|(_, target)| **target == 0) {
+        let mut targets = self.published.iter().chain(&self.published_udp);
+        if let Some((name, _)) = targets.find(|(_, target)| **target == 0) {
             return Err(format!("port {name:?}: a container port is 1 to 65535"));
         }
         if job.check_path.is_some() {

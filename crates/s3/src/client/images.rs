@@ -1,13 +1,17 @@
-//! Copies a public image from another registry into the cluster's.
+//! Copies an image from another registry into the cluster's.
 
+mod login;
 mod repository;
 #[cfg(test)]
 mod tests;
 
+pub use login::RegistryLogin;
+pub use repository::Repository;
+
 use super::S3Account;
 use crate::api::checksum::ChecksumAlgorithm;
 use bytes::Bytes;
-use repository::{Destination, Source};
+use repository::Source;
 use serde_json::Value;
 use synod_oci::{Descriptor, Digest, Manifest};
 
@@ -25,6 +29,8 @@ pub struct ImageCopy<'a> {
     pub copy_tag: &'a str,
     /// The architectures to copy from a multi-platform image, in Rust's naming.
     pub architectures: &'a [String],
+    /// The credentials for the source registry, if there are any.
+    pub login: Option<RegistryLogin>,
 }
 
 /// A manifest, as its registry sent it.
@@ -46,8 +52,8 @@ impl ImageCopy<'_> {
         account: &S3Account,
         on_blob: &dyn Fn(&Descriptor),
     ) -> Result<Digest, String> {
-        let mut source = Source::new(self.host, self.repository)?;
-        let destination = Destination::new(account, self.copy_repository)?;
+        let mut source = Source::new(self.host, self.repository, self.login.clone())?;
+        let destination = Repository::new(account, self.copy_repository)?;
         let mut top = fetch(&mut source, self.reference).await?;
         if let Manifest::Index(entries) = &top.manifest {
             let chosen = select_platforms(entries, self.architectures)?;
@@ -82,7 +88,7 @@ async fn fetch(source: &mut Source, reference: &str) -> Result<Fetched, String> 
 
 async fn copy_blobs(
     source: &mut Source,
-    destination: &Destination,
+    destination: &Repository,
     image: &Manifest,
     on_blob: &dyn Fn(&Descriptor),
 ) -> Result<(), String> {
@@ -104,10 +110,8 @@ fn select_platforms(
     architectures: &[String],
 ) -> Result<Vec<usize>, String> {
     let position = |architecture: &String| {
-        let fits = |entry: &Descriptor| {
-            entry.platform.as_ref().is_some_and(|platform| platform.matches(architecture))
-        };
-        entries.iter().position(fits)
+        let chosen = Descriptor::select(entries, architecture)?;
+        entries.iter().position(|entry| entry == chosen)
     };
     let mut chosen: Vec<usize> = architectures.iter().filter_map(position).collect();
     chosen.sort_unstable();

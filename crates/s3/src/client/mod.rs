@@ -15,7 +15,7 @@ mod upload;
 mod url;
 
 pub use account::{ENV_VARIABLES, S3Account};
-pub use images::ImageCopy;
+pub use images::{ImageCopy, RegistryLogin, Repository};
 pub use objects::{Listing, ObjectInfo};
 pub use reader::ObjectReader;
 pub use transport::S3Client;

@@ -2,14 +2,14 @@
 //!
 //! **Invariants**
 //! - Manifests referenced by a tag, or by digest in a job's keys, are kept with everything they
-//!   reference.
+//!   reference, and with the manifests that have them as their subject.
 //! - Anything written or untagged within the last day is kept, since a push may be about to
 //!   reference it.
 //! - If any of these cannot be read, nothing is deleted.
 //! - Nothing is deleted while a restore has left registry files in quarantine, since they may be
 //!   tags.
 
-use super::{BUCKET, blobs};
+use super::{BUCKET, blobs, links};
 use crate::api::preconditions::Preconditions;
 use crate::context::StoreContext;
 use crate::error::{S3Error, S3Result};
@@ -54,6 +54,10 @@ struct RegistryScan {
     roots: Vec<Digest>,
     /// The deletion candidates, with their revisions.
     candidates: Vec<(Digest, i64)>,
+    /// The manifests that have each subject.
+    referrers: BTreeMap<Digest, Vec<Digest>>,
+    /// The keys and revisions of the links to each manifest.
+    links: BTreeMap<Digest, Vec<(String, i64)>>,
 }
 
 /// Calls `each` for every pair under `prefix`.
@@ -108,6 +112,16 @@ fn scan_registry(
         found.tags.push(format!("{TAGS}{name}"));
         Ok(())
     })?;
+    for prefix in [links::MANIFESTS, links::REFERRERS] {
+        for_each_pair(snapshot, &keys::object(BUCKET, prefix), |name, pair| {
+            let Some((manifest, subject)) = links::parse_key(&name) else { return Ok(()) };
+            if let Some(subject) = subject {
+                found.referrers.entry(subject).or_default().push(manifest.clone());
+            }
+            found.links.entry(manifest).or_default().push((format!("{prefix}{name}"), pair.revision));
+            Ok(())
+        })?;
+    }
     for_each_pair(snapshot, jobs.as_bytes(), |_, pair| {
         found.roots.extend(find_digests(&pair.value));
         Ok(())
@@ -148,18 +162,28 @@ async fn collect_garbage(
                 cache.insert(digest.clone(), named);
             }
             left.extend(cache.get(&digest).into_iter().flatten().cloned());
+            left.extend(found.referrers.get(&digest).into_iter().flatten().cloned());
         }
     }
     cache.retain(|digest, _| needed.contains(digest));
     let mut removed = 0;
     for (digest, revision) in garbage(&found.candidates, &needed) {
-        let (key, mut change) = (super::blob_key(digest), WriteBatch::default());
-        change.conditions.push(written_at(keys::object(BUCKET, &key), *revision));
-        let name = (BUCKET, &*key);
-        prepare(ctx, name, ObjectWrite::Delete, &Preconditions::default(), &mut change).await?;
-        removed += u64::from(!change.is_empty() && ctx.keys.commit(change).await?);
+        if delete_unchanged(ctx, &super::blob_key(digest), *revision).await? {
+            removed += 1;
+            for (key, revision) in found.links.get(digest).into_iter().flatten() {
+                delete_unchanged(ctx, key, *revision).await?;
+            }
+        }
     }
     Ok(removed)
+}
+
+/// Deletes an object unless it was written after `revision`, and returns whether it did.
+async fn delete_unchanged(ctx: &Arc<StoreContext>, key: &str, revision: i64) -> S3Result<bool> {
+    let mut change = WriteBatch::default();
+    change.conditions.push(written_at(keys::object(BUCKET, key), revision));
+    prepare(ctx, (BUCKET, key), ObjectWrite::Delete, &Preconditions::default(), &mut change).await?;
+    Ok(!change.is_empty() && ctx.keys.commit(change).await?)
 }
 
 /// Returns one round's deletions. The limit applies after the reachability check, so that

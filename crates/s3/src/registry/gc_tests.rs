@@ -47,10 +47,33 @@ async fn unreferenced_blobs_are_collected_after_a_day() {
     assert_eq!(after(&docker, 23).await, 0);
     assert_eq!(after(&docker, 25).await, 3);
     assert_eq!(after(&docker, 1_000).await, 0);
-    for (text, status) in texts.iter().zip([200, 200, 404]) {
-        let path = format!("/v2/x/manifests/{}", digest(text));
+    for (text, (name, status)) in texts.iter().zip([("a", 200), ("b", 200), ("c", 404)]) {
+        let path = format!("/v2/{name}/manifests/{}", digest(text));
         assert_eq!(docker.ask("GET", &path, "", "").await.0, status);
     }
+    assert_eq!(docker.0.count(&keys::object(BUCKET, "manifests/c/")), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_referrer_lives_as_long_as_its_subject() {
+    let docker = Docker::start().await;
+    let config = docker.push("a", "{}").await;
+    let image = manifest(&config, &[]);
+    let subject = super::super::tests::digest(&image);
+    let mut signature: serde_json::Value = serde_json::from_str(&image).expect("JSON");
+    signature["subject"] = json!({ "digest": subject, "size": image.len() });
+    let signature = signature.to_string();
+    let signed = super::super::tests::digest(&signature).to_string();
+    for (reference, text) in [("1", &image), (signed.as_str(), &signature)] {
+        let path = format!("/v2/a/manifests/{reference}");
+        assert_eq!(docker.ask("PUT", &path, MEDIA_TYPES[1], text).await.0, 201);
+    }
+    let referrers = format!("/v2/a/referrers/{subject}");
+    assert_eq!(after(&docker, 25).await, 0);
+    assert!(docker.ask("GET", &referrers, "", "").await.2.contains(&signed));
+    assert_eq!(docker.ask("DELETE", "/v2/a/manifests/1", "", "").await.0, 202);
+    assert_eq!(after(&docker, 25).await, 3);
+    assert!(!docker.ask("GET", &referrers, "", "").await.2.contains(&signed));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The catalog and tag listings.
 
+use super::links::MANIFESTS;
 use super::{BUCKET, json_response, tag_key};
 use crate::api::list::{ListEntry, ListScan, PAGE_MAX};
 use crate::api::objects::set;
@@ -59,7 +60,11 @@ pub async fn catalog(call: &S3Request) -> S3Result<Response<Body>> {
 
 /// Returns all tags of a repository.
 pub async fn all_tags(ctx: &StoreContext, name: &str) -> S3Result<Vec<String>> {
-    let prefix = tag_key(name, "");
+    children(ctx, tag_key(name, "")).await
+}
+
+/// Returns the names of the objects directly below a prefix.
+pub async fn children(ctx: &StoreContext, prefix: String) -> S3Result<Vec<String>> {
     // Keys with a further slash belong to nested repositories.
     let (root, delimiter) = (keys::object(BUCKET, ""), "/".to_owned());
     let scan = ListScan { root, prefix: prefix.clone(), delimiter, limit: PAGE_MAX };
@@ -88,7 +93,7 @@ pub async fn all_tags(ctx: &StoreContext, name: &str) -> S3Result<Vec<String>> {
 pub async fn tags(call: &S3Request, name: &str) -> S3Result<Response<Body>> {
     call.ctx.keys.barrier().await?;
     let tags = all_tags(&call.ctx, name).await?;
-    if tags.is_empty() {
+    if tags.is_empty() && children(&call.ctx, format!("{MANIFESTS}{name}/")).await?.is_empty() {
         let message = format!("There is no image {name}.");
         return Err(S3Error::new(StatusCode::NOT_FOUND, "NAME_UNKNOWN", message));
     }

@@ -1,8 +1,9 @@
 //! Manifests and tags.
 
 use super::path::Reference;
-use super::{blob_key, blobs, ensure_bucket, location_response, resolve, tag_key};
+use super::{blob_key, blobs, ensure_bucket, links, location_response, resolve, tag_key};
 use crate::api::checksum::ChecksumAlgorithm;
+use crate::api::objects::set;
 use crate::api::payload::Payload;
 use crate::api::router::S3Request;
 use crate::error::{S3Error, S3Result};
@@ -10,7 +11,7 @@ use http::header::CONTENT_TYPE;
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use synod_http::Body;
-use synod_oci::{Digest, MANIFEST_MAX, MEDIA_TYPES, Manifest};
+use synod_oci::{Digest, MANIFEST_MAX, MEDIA_TYPES, Manifest, Referrer};
 
 fn no_manifest(name: &str, digest: &Digest) -> S3Error {
     let message = format!("There is no manifest {name}@{digest}.");
@@ -32,6 +33,9 @@ pub async fn get(
         return Err(S3Error::new(StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN", message));
     }
     let digest = resolve(&call.ctx, name, reference).await?;
+    if matches!(reference, Reference::Digest(_)) && !links::contains(&call.ctx, name, &digest).await? {
+        return Err(no_manifest(name, &digest));
+    }
     let response = blobs::get(call, &digest, with_body).await;
     let absent = |error: S3Error| match error.status {
         StatusCode::NOT_FOUND => no_manifest(name, &digest),
@@ -80,7 +84,9 @@ pub async fn put(
             return Err(S3Error::bad_request("MANIFEST_BLOB_UNKNOWN", message));
         }
     }
+    let subject = Referrer::parse(&media_type, &digest, &text).map(|referrer| referrer.subject);
     blobs::write(&call.ctx, &blob_key(&digest), text, &media_type).await?;
+    links::add(&mut call, name, &digest, subject.as_ref()).await?;
     if let Reference::Tag(tag) = reference {
         // Keep the previous manifest for now, since a pull of it may be in progress.
         if let Ok(before) = resolve(&call.ctx, name, reference).await {
@@ -90,11 +96,15 @@ pub async fn put(
         blobs::write(&call.ctx, &tag_key(name, tag), text, "text/plain").await?;
     }
     let location = format!("/v2/{name}/manifests/{digest}");
-    Ok(location_response(StatusCode::CREATED, &location, Some(&digest)))
+    let mut response = location_response(StatusCode::CREATED, &location, Some(&digest));
+    if let Some(subject) = subject {
+        set(response.headers_mut(), "oci-subject", subject.as_str());
+    }
+    Ok(response)
 }
 
-/// Deletes a tag, or all of the repository's tags that point to a digest. Like layers, the manifest
-/// is garbage-collected once unreferenced.
+/// Deletes a tag, or removes a manifest and its tags from the repository. Like layers, the
+/// manifest's data is garbage-collected once unreferenced.
 pub async fn delete(
     mut call: S3Request,
     name: &str,
@@ -102,9 +112,11 @@ pub async fn delete(
 ) -> S3Result<Response<Body>> {
     call.ctx.keys.barrier().await?;
     let digest = resolve(&call.ctx, name, reference).await?;
-    if !blobs::touch(&mut call, &digest).await? && matches!(reference, Reference::Digest(_)) {
+    let by_digest = matches!(reference, Reference::Digest(_));
+    if by_digest && !links::contains(&call.ctx, name, &digest).await? {
         return Err(no_manifest(name, &digest));
     }
+    blobs::touch(&mut call, &digest).await?;
     let tags = match reference {
         Reference::Tag(tag) => vec![tag.clone()],
         Reference::Digest(_) => super::lists::all_tags(&call.ctx, name).await?,
@@ -114,6 +126,9 @@ pub async fn delete(
         if resolve(&call.ctx, name, &named).await.is_ok_and(|named| named == digest) {
             blobs::remove(&call.ctx, &tag_key(name, &tag)).await?;
         }
+    }
+    if by_digest {
+        links::remove(&mut call, name, &digest).await?;
     }
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::ACCEPTED;

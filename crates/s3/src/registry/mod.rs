@@ -5,6 +5,8 @@
 //! |---|---|
 //! | `blobs/sha256/HEX` | a layer, a configuration or a manifest, as in an OCI image layout |
 //! | `tags/NAME/TAG` | the digest of a manifest |
+//! | `manifests/NAME/HEX` | nothing; the repository has this manifest |
+//! | `referrers/NAME/@SUBJECT/HEX` | nothing; this manifest has that subject |
 //!
 //! **Invariants**
 //! - An object under `blobs/` matches the SHA-256 in its name.
@@ -12,6 +14,7 @@
 
 mod blobs;
 pub mod gc;
+mod links;
 mod lists;
 mod manifests;
 mod path;
@@ -80,10 +83,16 @@ pub async fn handle(ctx: Arc<StoreContext>, request: Request) -> S3Result<Respon
     let expects_continue = head.headers.contains_key(EXPECT);
     let authenticated = async {
         let requester = authenticate(&ctx, &head).await?;
-        let path = path::parse(head.uri.path())?;
+        let reads = head.method == Method::GET || head.method == Method::HEAD;
+        let path = path::parse(head.uri.path()).map_err(|error| match error.code {
+            // No manifest can have an invalid tag.
+            "TAG_INVALID" if reads => {
+                S3Error::new(StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN", error.message)
+            }
+            _ => error,
+        })?;
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
         if path != Route::Base {
-            let reads = head.method == Method::GET || head.method == Method::HEAD;
             requester.check_role(&ctx, BUCKET, !reads)?;
         }
         Ok((requester, path, query))
@@ -111,6 +120,7 @@ async fn dispatch(call: S3Request, path: Route, body: Incoming) -> S3Result<Resp
         ("GET" | "HEAD", Route::Base) => Ok(json_response(&json!({}))),
         ("GET", Route::Catalog) => lists::catalog(&call).await,
         ("GET", Route::Tags(name)) => lists::tags(&call, &name).await,
+        ("GET", Route::Referrers(name, subject)) => links::referrers(&call, &name, &subject).await,
         ("GET" | "HEAD", Route::Blob(_, digest)) => blobs::get(call, &digest, with_body).await,
         ("POST", Route::Uploads(name)) => uploads::begin(call, &name, body).await,
         ("PATCH", Route::Upload(name, id)) => uploads::append_chunk(call, &name, &id, body).await,

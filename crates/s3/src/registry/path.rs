@@ -15,6 +15,8 @@ pub enum Route {
     Tags(String),
     Manifest(String, Reference),
     Blob(String, Digest),
+    /// The manifests whose subject has this digest.
+    Referrers(String, Digest),
     /// The endpoint that starts blob uploads.
     Uploads(String),
     Upload(String, String),
@@ -48,6 +50,7 @@ pub fn parse(path: &str) -> S3Result<Route> {
         }
         [all @ .., "blobs", "uploads", id] => Route::Upload(name(all)?, check_id(id)?),
         [all @ .., "blobs", digest] => Route::Blob(name(all)?, parse_digest(digest)?),
+        [all @ .., "referrers", digest] => Route::Referrers(name(all)?, parse_digest(digest)?),
         [all @ .., "manifests", which] => Route::Manifest(name(all)?, parse_reference(which)?),
         _ => {
             let message = format!("This registry has no {path:?}.");

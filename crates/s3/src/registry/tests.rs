@@ -133,6 +133,11 @@ async fn image_is_pushed_and_pulled() {
     assert_eq!(docker.code("GET", tagged, "", "").await, (404, "MANIFEST_UNKNOWN".into()));
     assert_eq!(docker.ask("DELETE", &named, "", "").await.0, 202);
     assert_eq!(docker.ask("GET", "/v2/shop/manifests/1", "", "").await.0, 200);
+    for (name, status) in [("team/shop", 404), ("other", 404), ("shop", 200)] {
+        let path = format!("/v2/{name}/manifests/{}", digest(&text));
+        assert_eq!(docker.ask("GET", &path, "", "").await.0, status, "{name}");
+    }
+    assert_eq!(docker.ask("GET", "/v2/shop/manifests/.invalid", "", "").await.0, 404);
     let gone = docker.code("GET", "/v2/team/shop/tags/list", "", "").await;
     assert_eq!(gone, (404, "NAME_UNKNOWN".into()));
     // S3 clients see the same blobs.

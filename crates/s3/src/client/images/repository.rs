@@ -1,12 +1,13 @@
 //! The requests of the OCI distribution API that copying an image needs.
 
+use super::RegistryLogin;
 use crate::api::query::encode;
 use crate::client::S3Account;
 use crate::client::transport::{connector, error_chain};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use http::header::{
-    ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderName, LOCATION, USER_AGENT,
+    ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderName, LOCATION, RETRY_AFTER, USER_AGENT,
     WWW_AUTHENTICATE,
 };
 use http::request::Builder;
@@ -18,6 +19,7 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use serde_json::Value;
+use std::io::Read;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -29,6 +31,11 @@ const REQUESTS_MAX: usize = 10;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time limit for transferring one blob.
 const BLOB_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+/// The longest wait for a rate limit, which is tried once per manifest or blob.
+const RATE_LIMIT_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The size of one request's part of a local blob, bytes.
+const CHUNK_BYTES: u64 = 32 << 20;
 
 /// A body in memory, or one that is passed on as it arrives.
 type Body = Either<Full<Bytes>, Incoming>;
@@ -120,27 +127,29 @@ pub(super) fn challenge_parameter<'a>(challenge: &'a str, name: &str) -> Option<
 
 fn describe_status(status: u16) -> String {
     match status {
-        401 | 403 => "the image does not exist or is private".into(),
+        401 | 403 => "the image does not exist, or needs a `docker login` with access to it".into(),
         404 => "the image does not exist".into(),
-        429 => "the registry's rate limit is reached; try again later".into(),
+        429 => "the registry's rate limit is reached; try again later, or use `docker login`".into(),
         status => format!("the registry answered with status {status}"),
     }
 }
 
-/// A repository of another registry, read anonymously.
+/// A repository of another registry.
 pub(super) struct Source {
     http: Http,
     /// `SCHEME://HOST/`
     origin: String,
     name: String,
-    token: Option<String>,
+    login: Option<RegistryLogin>,
+    /// The value of the `Authorization` header, once the registry has asked for one.
+    authorization: Option<String>,
 }
 
 impl Source {
-    pub fn new(host: &str, name: &str) -> Result<Source, String> {
+    pub fn new(host: &str, name: &str, login: Option<RegistryLogin>) -> Result<Source, String> {
         let plain = format!("http://{host}/");
         let origin = if is_loopback(&plain) { plain } else { format!("https://{host}/") };
-        Ok(Source { http: Http::new(None)?, origin, name: name.to_owned(), token: None })
+        Ok(Source { http: Http::new(None)?, origin, name: name.to_owned(), login, authorization: None })
     }
 
     /// Returns a manifest's media type and text.
@@ -158,13 +167,13 @@ impl Source {
     async fn get(&mut self, path: &str, accept: &str) -> Result<Response<Incoming>, String> {
         let mut url = format!("{}v2/{}/{path}", self.origin, self.name);
         // A token can expire during a long copy, so each request may ask for one.
-        let mut has_new_token = false;
+        let (mut has_new_token, mut has_waited) = (false, false);
         for _ in 0..REQUESTS_MAX {
             let is_registry = url.starts_with(&self.origin);
             let mut request = Request::get(url.as_str()).header(ACCEPT, accept);
             // The token is for the registry, not for the storage that it redirects to.
-            if let Some(token) = self.token.as_ref().filter(|_| is_registry) {
-                request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+            if let Some(authorization) = self.authorization.as_ref().filter(|_| is_registry) {
+                request = request.header(AUTHORIZATION, authorization.as_str());
             }
             let response = self.http.send(request, empty(), RESPONSE_TIMEOUT).await?;
             match response.status().as_u16() {
@@ -173,8 +182,14 @@ impl Source {
                     url = follow(&self.origin, &url, header(&response, LOCATION))?;
                 }
                 401 if is_registry && !has_new_token => {
-                    let token = self.request_token(header(&response, WWW_AUTHENTICATE)).await?;
-                    (self.token, has_new_token) = (Some(token), true);
+                    let answer = self.answer(header(&response, WWW_AUTHENTICATE)).await?;
+                    (self.authorization, has_new_token) = (Some(answer), true);
+                }
+                429 if !has_waited => {
+                    let wait = header(&response, RETRY_AFTER).parse().ok().map(Duration::from_secs);
+                    let wait = wait.filter(|wait| *wait <= RATE_LIMIT_WAIT_MAX);
+                    tokio::time::sleep(wait.ok_or_else(|| describe_status(429))?).await;
+                    has_waited = true;
                 }
                 status => return Err(describe_status(status)),
             }
@@ -182,36 +197,45 @@ impl Source {
         Err("the registry redirects too often".into())
     }
 
-    async fn request_token(&self, challenge: &str) -> Result<String, String> {
-        let realm = challenge_parameter(challenge, "realm").ok_or("the registry needs a login")?;
+    /// Returns the `Authorization` header that a challenge asks for.
+    async fn answer(&self, challenge: &str) -> Result<String, String> {
+        let basic = self.login.as_ref().map(RegistryLogin::basic);
+        let Some(realm) = challenge_parameter(challenge, "realm") else {
+            return basic.ok_or_else(|| "the registry needs a `docker login`".into());
+        };
         let mut url = follow(&self.origin, &self.origin, realm)?;
         url.push(if url.contains('?') { '&' } else { '?' });
         url += &format!("scope={}", encode(&format!("repository:{}:pull", self.name)));
         if let Some(service) = challenge_parameter(challenge, "service") {
             url += &format!("&service={}", encode(service));
         }
-        let response = self.http.send(Request::get(url), empty(), RESPONSE_TIMEOUT).await?;
+        let mut request = Request::get(url);
+        if let Some(basic) = basic {
+            request = request.header(AUTHORIZATION, basic);
+        }
+        let response = self.http.send(request, empty(), RESPONSE_TIMEOUT).await?;
         if !response.status().is_success() {
             return Err(describe_status(response.status().as_u16()));
         }
         let body: Value = serde_json::from_slice(&read_small(response).await?).unwrap_or_default();
         let token = body["token"].as_str().or(body["access_token"].as_str());
-        token.map(str::to_owned).ok_or_else(|| "the registry issued no token".into())
+        token.map(|token| format!("Bearer {token}")).ok_or_else(|| "the registry issued no token".into())
     }
 }
 
 /// A repository of the cluster's registry, which verifies the digest of everything it is sent.
-pub(super) struct Destination {
+pub struct Repository {
     http: Http,
     url: String,
     login: String,
 }
 
-impl Destination {
-    pub fn new(account: &S3Account, name: &str) -> Result<Destination, String> {
+impl Repository {
+    /// Creates a client for the repository `name` without connecting.
+    pub fn new(account: &S3Account, name: &str) -> Result<Repository, String> {
         let pair = &account.credentials;
         let pair = BASE64_STANDARD.encode(format!("{}:{}", pair.access_key, pair.secret_key));
-        Ok(Destination {
+        Ok(Repository {
             http: Http::new(account.ca_bundle.as_deref())?,
             url: format!("{}/v2/{name}", account.endpoint.trim_end_matches('/')),
             login: format!("Basic {pair}"),
@@ -223,18 +247,43 @@ impl Destination {
         request.header(AUTHORIZATION, self.login.as_str())
     }
 
-    /// A refusal counts as absence. The upload that follows reports its reason.
+    /// Returns whether the registry has a blob. A refusal counts as absence. The upload that follows reports its reason.
     pub async fn has_blob(&self, digest: &Digest) -> Result<bool, String> {
         let request = self.request(Method::HEAD, &format!("blobs/{digest}"));
         Ok(self.http.send(request, empty(), RESPONSE_TIMEOUT).await?.status().is_success())
     }
 
-    pub async fn put_blob(&self, blob: &Descriptor, content: Incoming) -> Result<(), String> {
+    /// Uploads a local blob, and keeps at most one chunk of it in memory.
+    pub async fn upload(&self, digest: &Digest, mut content: impl Read) -> Result<(), String> {
+        let request = self.request(Method::POST, "blobs/uploads/");
+        let begun = self.http.send(request, empty(), RESPONSE_TIMEOUT).await?;
+        let id = header(&begun, LOCATION).rsplit('/').next().unwrap_or_default();
+        let path = format!("blobs/uploads/{id}");
+        created(begun).await?;
+        loop {
+            let mut chunk = Vec::new();
+            let read = content.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk);
+            let is_last = (read.map_err(|e| e.to_string())? as u64) < CHUNK_BYTES;
+            let request = if is_last {
+                self.request(Method::PUT, &format!("{path}?digest={digest}"))
+            } else {
+                self.request(Method::PATCH, &path)
+            };
+            let body = Either::Left(Full::new(Bytes::from(chunk)));
+            created(self.http.send(request, body, BLOB_TIMEOUT).await?).await?;
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+
+    pub(super) async fn put_blob(&self, blob: &Descriptor, content: Incoming) -> Result<(), String> {
         let request = self.request(Method::POST, &format!("blobs/uploads/?digest={}", blob.digest));
         let request = request.header(CONTENT_LENGTH, blob.size);
         created(self.http.send(request, Either::Right(content), BLOB_TIMEOUT).await?).await
     }
 
+    /// Stores a manifest under a tag or its digest. The registry must have its blobs.
     pub async fn put_manifest(
         &self,
         reference: &str,

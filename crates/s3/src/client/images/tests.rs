@@ -1,7 +1,7 @@
 //! Copies images from a mock registry on loopback into three in-process nodes.
 
 use super::repository::{challenge_parameter, follow};
-use super::{ImageCopy, digest_of};
+use super::{ImageCopy, RegistryLogin, digest_of};
 use crate::client::S3Account;
 use crate::test_nodes::TestCluster;
 use serde_json::{Value, json};
@@ -51,12 +51,13 @@ async fn mock_registry() -> String {
     let storage = serve(|path, head| {
         let is_asked = |content: &str| path.contains(digest_of(content.as_bytes()).hex());
         match ["{}", "layer"].into_iter().find(|content| is_asked(content)) {
-            _ if head.contains("Bearer") => (400, String::new(), String::new()),
+            _ if head.contains("authorization") => (400, String::new(), String::new()),
             content => (200, String::new(), content.unwrap_or("wrong").to_owned()),
         }
     });
-    let tokens = serve(|path, _| {
-        if path.contains("team") && path.contains("service=mock") {
+    let tokens = serve(|path, head| {
+        // The login `ann:x`.
+        if head.contains("Basic YW5uOng=") && path.contains("team") && path.contains("service=mock") {
             (200, String::new(), json!({ "token": "secret" }).to_string())
         } else {
             (403, String::new(), String::new())
@@ -75,7 +76,11 @@ async fn mock_registry() -> String {
         (digest_of(b"forged").to_string(), (MEDIA_TYPES[1], manifest("layer"))),
         ("corrupt".to_owned(), (MEDIA_TYPES[1], manifest("right"))),
     ]);
+    let is_limited = std::sync::atomic::AtomicBool::new(true);
     serve(move |path, head| {
+        if is_limited.swap(false, std::sync::atomic::Ordering::Relaxed) {
+            return (429, "retry-after: 0\r\n".into(), String::new());
+        }
         let last = path.rsplit('/').next().unwrap_or_default();
         if !head.contains("Bearer secret") {
             let challenge = format!("Bearer realm=\"http://{tokens}/token\",service=\"mock\"");
@@ -114,6 +119,7 @@ async fn copy(
         copy_repository: "app",
         copy_tag: "copy",
         architectures: &architectures,
+        login: Some(RegistryLogin { username: "ann".into(), password: "x".into() }),
     };
     let transfers = Cell::new(0);
     let count = |_: &Descriptor| transfers.set(transfers.get() + 1);

@@ -1,0 +1,137 @@
+//! Packs a local file or directory into an archive that a container can mount.
+
+use ring::digest::{Context, SHA256, digest};
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+use synod_oci::{CONTENT_BYTES_MAX, CONTENT_ENTRY, Content, Digest, FileAccess};
+use tar::{Builder, EntryType, Header};
+
+/// A directory that is left out. It is large, and changes with every commit.
+const SKIPPED: &str = ".git";
+
+/// An archive in memory, and its description for a job.
+pub struct Archive {
+    /// The tar archive.
+    pub bytes: Vec<u8>,
+    /// Its digest, size and fingerprint.
+    pub content: Content,
+}
+
+struct Packer {
+    archive: Builder<Vec<u8>>,
+    fingerprint: Context,
+}
+
+impl Archive {
+    /// Packs a file or directory with its owners, modes and times. Links in a directory stay links.
+    pub fn of_path(path: &Path) -> io::Result<Archive> {
+        let mut packer = Packer::new();
+        packer.add_path(&path.canonicalize()?, Path::new(CONTENT_ENTRY))?;
+        packer.finish()
+    }
+
+    /// Packs one file with these contents.
+    pub fn of_bytes(contents: &[u8], access: FileAccess) -> io::Result<Archive> {
+        let mut header = Header::new_gnu();
+        header.set_entry_type(EntryType::Regular);
+        header.set_uid(access.uid.into());
+        header.set_gid(access.gid.into());
+        header.set_mode(access.mode);
+        header.set_mtime(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+        let mut packer = Packer::new();
+        // These owners are settings, and not an accident of the checkout.
+        packer.fingerprint.update(format!("{}:{}", access.uid, access.gid).as_bytes());
+        packer.add(header, Path::new(CONTENT_ENTRY), contents)?;
+        packer.finish()
+    }
+}
+
+impl Packer {
+    fn new() -> Packer {
+        Packer { archive: Builder::new(Vec::new()), fingerprint: Context::new(&SHA256) }
+    }
+
+    fn record(&mut self, header: &Header, name: &Path, data: &[u8]) -> io::Result<()> {
+        let kind = header.entry_type().as_byte();
+        let summary = format!("{name:?} {kind} {:o} {}\n", header.mode()? & 0o7777, data.len());
+        self.fingerprint.update(summary.as_bytes());
+        self.fingerprint.update(data);
+        Ok(())
+    }
+
+    fn add(&mut self, mut header: Header, name: &Path, data: &[u8]) -> io::Result<()> {
+        self.record(&header, name, data)?;
+        header.set_size(data.len() as u64);
+        self.archive.append_data(&mut header, name, data)?;
+        check_size(self.archive.get_ref())
+    }
+
+    fn add_path(&mut self, path: &Path, name: &Path) -> io::Result<()> {
+        let at = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
+        let metadata = fs::symlink_metadata(path).map_err(at)?;
+        let mut header = Header::new_gnu();
+        header.set_metadata(&metadata);
+        if metadata.is_symlink() {
+            let target = fs::read_link(path).map_err(at)?;
+            self.record(&header, name, target.as_os_str().as_bytes())?;
+            self.archive.append_link(&mut header, name, target)
+        } else if metadata.is_file() {
+            let mut data = Vec::new();
+            let file = File::open(path).map_err(at)?;
+            file.take(CONTENT_BYTES_MAX + 1).read_to_end(&mut data).map_err(at)?;
+            self.add(header, name, &data)
+        } else if metadata.is_dir() {
+            self.add(header, name, &[])?;
+            let entries = fs::read_dir(path).map_err(at)?.map(|entry| Ok(entry?.file_name()));
+            let mut children = entries.collect::<io::Result<Vec<_>>>().map_err(at)?;
+            children.sort();
+            let mut kept = children.iter().filter(|child| *child != SKIPPED);
+            kept.try_for_each(|child| self.add_path(&path.join(child), &name.join(child)))
+        } else {
+            Err(at(io::Error::other("a socket, pipe or device cannot be uploaded")))
+        }
+    }
+
+    fn finish(self) -> io::Result<Archive> {
+        let bytes = self.archive.into_inner()?;
+        check_size(&bytes)?;
+        let content = Content {
+            digest: Some(Digest::from_sha256(digest(&SHA256, &bytes).as_ref())),
+            size: bytes.len() as u64,
+            fingerprint: Digest::from_sha256(self.fingerprint.finish().as_ref()).hex().to_owned(),
+        };
+        Ok(Archive { bytes, content })
+    }
+}
+
+fn check_size(archive: &[u8]) -> io::Result<()> {
+    if archive.len() as u64 > CONTENT_BYTES_MAX {
+        let max = CONTENT_BYTES_MAX >> 20;
+        return Err(io::Error::other(format!("it is larger than {max} MiB; put it into the image")));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fingerprint_follows_the_bytes_but_not_times_or_git() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = dir.path().join("app.conf");
+        let pack = || Archive::of_path(dir.path()).expect("an archive").content;
+        fs::write(&file, "a").expect("a file");
+        std::os::unix::fs::symlink("/missing", dir.path().join("link")).expect("a link");
+        let first = pack();
+        fs::create_dir(dir.path().join(SKIPPED)).expect("a directory");
+        File::open(&file).and_then(|file| file.set_modified(UNIX_EPOCH)).expect("a time");
+        let touched = pack();
+        assert!(touched.fingerprint == first.fingerprint && touched.digest != first.digest);
+        fs::write(&file, "b").expect("a file");
+        assert_ne!(pack().fingerprint, first.fingerprint);
+    }
+}

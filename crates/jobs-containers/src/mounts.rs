@@ -1,0 +1,162 @@
+//! Prepares what a container mounts: volumes, the release's content, and the cluster's files.
+//!
+//! **Invariant**: a volume is filled only while it is empty, and then completely or not at all.
+
+use crate::{ContainerTask, unpack};
+use rustix::fs::{Mode, OFlags, ResolveFlags, openat2, syncfs};
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Mutex, PoisonError};
+use synod_oci::{
+    CONTENT_BYTES_MAX, CONTENT_ENTRY, Content, Descriptor, FileAccess, Mount, MountSource,
+    RuntimeMount, User, VolumeSeed,
+};
+
+/// The directory in the bundle that holds the task's copies of content and files.
+const MOUNTS_DIR: &str = "mounts";
+/// The extension of the directory, beside a volume's, in which its first files are assembled.
+const STAGING: &str = "new";
+
+/// Held while a volume is filled. The attempt of a task that was stopped may still be running.
+static FILLING: Mutex<()> = Mutex::new(());
+
+/// Creates the sources of all of a task's mounts. `image` is the image's root directory.
+pub(crate) fn prepare(
+    image: &Path,
+    task: &ContainerTask,
+    user: &User,
+) -> Result<Vec<RuntimeMount>, String> {
+    let mut all = Vec::new();
+    for (dir, path) in &task.volumes {
+        let options = task.options.mounts.iter().find(|mount| mount.path == *path);
+        let seed = match options {
+            Some(Mount { source: MountSource::Volume(seed), .. }) => seed,
+            _ => &VolumeSeed::Image,
+        };
+        fill_if_empty(dir, seed, image_dir(image, path).as_deref(), task, user)
+            .map_err(|e| format!("volume at {path}: {e}"))?;
+        let read_only = options.is_some_and(|mount| mount.read_only);
+        all.push(RuntimeMount::bind(dir.display().to_string(), path, read_only));
+    }
+    for (index, Mount { path, read_only, source }) in task.options.mounts.iter().enumerate() {
+        let dir = task.bundle_dir.join(MOUNTS_DIR).join(index.to_string());
+        let made = match source {
+            MountSource::Volume(_) => continue,
+            MountSource::Tmpfs(options) => {
+                all.push(RuntimeMount::tmpfs(path, options));
+                continue;
+            }
+            MountSource::Content(content) => unpack_content(&dir, content, task),
+            MountSource::File { name, access, .. } => {
+                let contents = task.files.get(name).map(Vec::as_slice).unwrap_or_default();
+                write_file(&dir, contents, *access)
+            }
+        };
+        let made = made.map_err(|e| format!("mount at {path}: {e}"))?;
+        all.push(RuntimeMount::bind(made.display().to_string(), path, *read_only));
+    }
+    Ok(all)
+}
+
+fn write_file(dir: &Path, contents: &[u8], access: FileAccess) -> io::Result<PathBuf> {
+    fs::create_dir_all(dir)?;
+    let file = dir.join(CONTENT_ENTRY);
+    fs::write(&file, contents)?;
+    chown(&file, Some(access.uid), Some(access.gid))?;
+    fs::set_permissions(&file, Permissions::from_mode(access.mode))?;
+    Ok(file)
+}
+
+/// Unpacks an archive into `dir`, and returns the path of its file or directory.
+fn unpack_content(dir: &Path, content: &Content, task: &ContainerTask) -> io::Result<PathBuf> {
+    let (Some(digest), Some(registry)) = (content.digest.clone(), &task.registry) else {
+        return Err(io::Error::other("its content was not uploaded"));
+    };
+    let (media_type, size) = (String::new(), content.size);
+    let blob = Descriptor { media_type, digest, size, platform: None, urls: Vec::new() };
+    fs::create_dir_all(dir)?;
+    let mut budget = CONTENT_BYTES_MAX;
+    unpack::apply_layer(dir, &blob, registry.layer(&blob), &mut budget)?;
+    let entry = dir.join(CONTENT_ENTRY);
+    // The runtime would follow a link to the machine's own files.
+    let kind = fs::symlink_metadata(&entry)?.file_type();
+    if !kind.is_dir() && !kind.is_file() {
+        return Err(io::Error::other("its content is neither a file nor a directory"));
+    }
+    Ok(entry)
+}
+
+/// Returns the machine's path of a directory of the image, whose links are resolved in the image.
+fn image_dir(image: &Path, path: &str) -> Option<PathBuf> {
+    let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
+    let root = File::open(image).ok()?;
+    let dir = openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT).ok()?;
+    fs::read_link(format!("/proc/self/fd/{}", dir.as_raw_fd())).ok()
+}
+
+fn is_empty(dir: &Path) -> io::Result<bool> {
+    Ok(fs::read_dir(dir)?.next().is_none())
+}
+
+/// Gives an empty volume its first files and its owner. `in_image` is the image's directory at the
+/// volume's path.
+fn fill_if_empty(
+    volume: &Path,
+    seed: &VolumeSeed,
+    in_image: Option<&Path>,
+    task: &ContainerTask,
+    user: &User,
+) -> io::Result<()> {
+    if !is_empty(volume)? {
+        return Ok(());
+    }
+    let _filling = FILLING.lock().unwrap_or_else(PoisonError::into_inner);
+    if !is_empty(volume)? {
+        return Ok(());
+    }
+    let staging = volume.with_extension(STAGING);
+    let _ = fs::remove_dir_all(&staging);
+    let filled = match (seed, in_image) {
+        (VolumeSeed::Content(content), _) => unpack_content(&staging, content, task)?,
+        (VolumeSeed::Image, Some(source)) if !is_empty(source)? => {
+            let copy = copy_tree(source, &staging)?;
+            adopt(&copy, in_image, user)?;
+            copy
+        }
+        _ => return adopt(volume, in_image, user),
+    };
+    // After a crash, a volume that is not empty must have all its files.
+    syncfs(File::open(&staging)?)?;
+    // This fails unless the volume is still empty.
+    fs::rename(filled, volume)?;
+    fs::remove_dir_all(&staging)?;
+    volume.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+}
+
+/// Copies a directory into `dir` with owners and times, and returns the copy's path.
+fn copy_tree(source: &Path, dir: &Path) -> io::Result<PathBuf> {
+    fs::create_dir_all(dir)?;
+    let copy = dir.join(CONTENT_ENTRY);
+    let mut command = Command::new("cp");
+    let output = command.args(["--archive", "--reflink=auto"]).arg(source).arg(&copy).output()?;
+    if !output.status.success() {
+        let reason = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(format!("cannot copy the image's files: {}", reason.trim())));
+    }
+    Ok(copy)
+}
+
+/// Gives a volume the mode and owner of the image's directory. The container's user gets it if that
+/// directory is missing or belongs to root.
+fn adopt(volume: &Path, in_image: Option<&Path>, user: &User) -> io::Result<()> {
+    let inside = in_image.map(fs::metadata).transpose()?;
+    let owner = inside.as_ref().filter(|dir| dir.uid() != 0).map(|dir| (dir.uid(), dir.gid()));
+    let (uid, gid) = owner.unwrap_or((user.uid, user.gid));
+    chown(volume, Some(uid), Some(gid))?;
+    let mode = inside.map_or(Permissions::from_mode(0o755), |dir| dir.permissions());
+    fs::set_permissions(volume, mode)
+}

@@ -1,0 +1,79 @@
+//! Carries the datagrams of a published UDP port into a container, and its replies back.
+
+use super::OWN_ADDRESS;
+use super::namespace::Namespace;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::UdpSocket;
+use tokio::time::Instant;
+
+/// Maximum number of clients per port. Beyond it, the one that has been silent longest is dropped.
+const CLIENTS_MAX: usize = 1_024;
+/// How long replies are forwarded to a client after its last datagram.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+const DATAGRAM_MAX: usize = 65_535;
+
+/// A client's own socket in the container, by which its replies are told apart.
+struct Flow {
+    socket: Arc<UdpSocket>,
+    last_used: Instant,
+    /// Forwards the replies until it is dropped.
+    _replies: tokio::task::JoinSet<()>,
+}
+
+fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = std::net::UdpSocket::bind(address)?;
+    socket.set_nonblocking(true)?;
+    UdpSocket::from_std(socket)
+}
+
+/// Opens a port of the machine, and serves it on the current runtime.
+pub(super) fn publish(namespace: Arc<Namespace>, address: SocketAddr, target: u16) -> io::Result<()> {
+    let outside = bind(address);
+    let outside = outside.map_err(|e| io::Error::other(format!("UDP port {}: {e}", address.port())))?;
+    tokio::spawn(serve(namespace, Arc::new(outside), target));
+    Ok(())
+}
+
+async fn serve(namespace: Arc<Namespace>, outside: Arc<UdpSocket>, target: u16) {
+    let (mut flows, mut buffer) = (BTreeMap::<SocketAddr, Flow>::new(), vec![0; DATAGRAM_MAX]);
+    let mut sweeps = tokio::time::interval(IDLE_TIMEOUT);
+    loop {
+        let received = tokio::select! {
+            received = outside.recv_from(&mut buffer) => received,
+            _ = sweeps.tick() => {
+                flows.retain(|_, flow| flow.last_used.elapsed() < IDLE_TIMEOUT);
+                continue;
+            }
+        };
+        let Ok((length, client)) = received else { continue };
+        let Some(flow) = flows.remove(&client).or_else(|| open(&namespace, &outside, client).ok())
+        else {
+            continue;
+        };
+        // Like the network, this drops what cannot be delivered.
+        let _ = flow.socket.send_to(&buffer[..length], (OWN_ADDRESS, target)).await;
+        if flows.len() >= CLIENTS_MAX {
+            let oldest = flows.values().map(|flow| flow.last_used).min();
+            flows.retain(|_, flow| Some(flow.last_used) != oldest);
+        }
+        flows.insert(client, Flow { last_used: Instant::now(), ..flow });
+    }
+}
+
+fn open(namespace: &Namespace, outside: &Arc<UdpSocket>, client: SocketAddr) -> io::Result<Flow> {
+    let socket = Arc::new(namespace.enter(|| bind((Ipv4Addr::UNSPECIFIED, 0).into()))?);
+    let (inside, outside) = (socket.clone(), outside.clone());
+    let mut replies = tokio::task::JoinSet::new();
+    replies.spawn(async move {
+        let mut buffer = Vec::with_capacity(DATAGRAM_MAX);
+        while inside.recv_buf_from(&mut buffer).await.is_ok() {
+            let _ = outside.send_to(&buffer, client).await;
+            buffer.clear();
+        }
+    });
+    Ok(Flow { socket, last_used: Instant::now(), _replies: replies })
+}

@@ -1,0 +1,103 @@
+//! Uploads to the cluster's registry: the content of mounts, and images from `docker save`.
+//!
+//! Uploading an archive needs neither a login of the engine nor its trust in the cluster's CA.
+
+use super::Registry;
+use super::copies::copy_name;
+use crate::Archive;
+use ring::digest::{Context, SHA256, digest};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::Path;
+use synod_oci::{Digest, MEDIA_TYPES};
+use synod_s3::client::Repository;
+
+/// The repository through which content is uploaded. It has no manifests, so no listing shows it.
+const CONTENT_REPOSITORY: &str = "synod-content";
+const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
+const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
+
+/// An entry of the `manifest.json` that `docker save` and `podman save` write.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct SavedImage {
+    config: String,
+    layers: Vec<String>,
+}
+
+/// Returns a file's digest and size, and the suffix of a layer's media type for its compression.
+fn describe(path: &Path) -> io::Result<(Digest, u64, &'static str)> {
+    let (mut file, mut sum) = (File::open(path)?, Context::new(&SHA256));
+    let (mut buffer, mut size, mut suffix) = (vec![0; 256 << 10], 0, "");
+    loop {
+        let count = file.read(&mut buffer)?;
+        if count == 0 {
+            return Ok((Digest::from_sha256(sum.finish().as_ref()), size, suffix));
+        }
+        match buffer[..count] {
+            [0x1f, 0x8b, ..] if size == 0 => suffix = "+gzip",
+            [0x28, 0xb5, 0x2f, 0xfd, ..] if size == 0 => suffix = "+zstd",
+            _ => {}
+        }
+        sum.update(&buffer[..count]);
+        size += count as u64;
+    }
+}
+
+/// Uploads a file unless the registry has it, and returns its descriptor.
+async fn upload_file(
+    repository: &Repository,
+    path: &Path,
+    media_type: &str,
+    on_blob: &dyn Fn(u64),
+) -> Result<Value, String> {
+    let failed = |e: io::Error| format!("{}: {e}", path.display());
+    let (digest, size, suffix) = describe(path).map_err(failed)?;
+    if !repository.has_blob(&digest).await? {
+        on_blob(size);
+        repository.upload(&digest, File::open(path).map_err(failed)?).await?;
+    }
+    Ok(json!({ "mediaType": format!("{media_type}{suffix}"), "digest": digest, "size": size }))
+}
+
+impl Registry {
+    /// Uploads the content of a mount. It is kept for a day, and while a job refers to it.
+    pub async fn upload_content(&self, archive: &Archive) -> Result<(), String> {
+        let digest = archive.content.digest.as_ref().ok_or("the archive has no digest")?;
+        let repository = Repository::new(self.buckets.account(), CONTENT_REPOSITORY)?;
+        repository.upload(digest, archive.bytes.as_slice()).await
+    }
+
+    /// Stores the image in the output of `docker save` as the cluster's copy of `name`, and returns
+    /// its digest. It is unpacked into the empty directory `scratch`. `on_blob` gets the size of
+    /// each blob that is transferred. Blocks on disk I/O.
+    pub async fn push_saved(
+        &self,
+        name: &str,
+        saved: impl Read,
+        scratch: &Path,
+        on_blob: &dyn Fn(u64),
+    ) -> Result<Digest, String> {
+        let failed = |e: io::Error| format!("cannot read the saved image: {e}");
+        tar::Archive::new(saved).unpack(scratch).map_err(failed)?;
+        let listing = fs::read(scratch.join("manifest.json")).map_err(failed)?;
+        let images: Vec<SavedImage> = serde_json::from_slice(&listing).map_err(|e| failed(e.into()))?;
+        let image = images.first().ok_or("the saved archive has no image")?;
+        let (name, tag) = copy_name(&self.parse_reference(name)?);
+        let repository = Repository::new(self.buckets.account(), &name)?;
+        let config = upload_file(&repository, &scratch.join(&image.config), CONFIG_TYPE, on_blob).await?;
+        let mut layers = Vec::new();
+        for layer in &image.layers {
+            layers.push(upload_file(&repository, &scratch.join(layer), LAYER_TYPE, on_blob).await?);
+        }
+        let media_type = MEDIA_TYPES[1];
+        let manifest =
+            json!({ "schemaVersion": 2, "mediaType": media_type, "config": config, "layers": layers });
+        let text = manifest.to_string();
+        let pushed = Digest::from_sha256(digest(&SHA256, text.as_bytes()).as_ref());
+        repository.put_manifest(&tag, media_type, text.into()).await?;
+        Ok(pushed)
+    }
+}

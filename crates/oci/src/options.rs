@@ -1,0 +1,276 @@
+//! The settings of a container that override its image or the defaults.
+
+use crate::Digest;
+use crate::spec::CAPABILITIES;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Maximum number of mounts per container.
+pub const MOUNTS_MAX: usize = 64;
+/// Maximum size of one mount's content, as an archive, bytes.
+pub const CONTENT_BYTES_MAX: u64 = 256 << 20;
+/// The name of the only top-level entry in an archive of [`Content`].
+pub const CONTENT_ENTRY: &str = "content";
+/// Capabilities that may be added to the defaults. None of them gives access to the machine's files,
+/// devices or other processes.
+const ADDABLE_CAPABILITIES: [&str; 6] = [
+    "CAP_IPC_LOCK",
+    "CAP_NET_ADMIN",
+    "CAP_NET_BROADCAST",
+    "CAP_NET_RAW",
+    "CAP_SYS_NICE",
+    "CAP_SYS_PTRACE",
+];
+const ULIMITS: [&str; 15] = [
+    "core",
+    "cpu",
+    "data",
+    "fsize",
+    "locks",
+    "memlock",
+    "msgqueue",
+    "nice",
+    "nofile",
+    "nproc",
+    "rss",
+    "rtprio",
+    "rttime",
+    "sigpending",
+    "stack",
+];
+const TMPFS_FLAGS: [&str; 8] = ["ro", "rw", "exec", "noexec", "suid", "nosuid", "nodev", "noatime"];
+const TMPFS_SETTINGS: [&str; 5] = ["size", "mode", "uid", "gid", "nr_inodes"];
+
+/// Settings of an isolated container, named as in a Compose file.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+#[serde(default)]
+pub struct ContainerOptions {
+    /// Replaces the image's `ENTRYPOINT`. Unless it is empty, it also drops the image's `CMD`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub entrypoint: Option<Vec<String>>,
+    /// Replaces the image's `WORKDIR`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub working_dir: Option<String>,
+    /// Whether the root file system is read-only.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
+    /// Mounts besides the job's volumes, and the options of those volumes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub mounts: Vec<Mount>,
+    /// Capabilities to add, such as `CAP_NET_ADMIN`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cap_add: Vec<String>,
+    /// Default capabilities to drop. `CAP_ALL` drops all of them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cap_drop: Vec<String>,
+    /// Whether setuid programs are denied their privileges.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_new_privileges: bool,
+    /// Additional groups of the user, by name or number.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub group_add: Vec<String>,
+    /// The size of `/dev/shm`, bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shm_size: Option<u64>,
+    /// Kernel parameters of the container's network namespace.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub sysctls: BTreeMap<String, String>,
+    /// Resource limits, by names such as `nofile`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub ulimits: BTreeMap<String, Ulimit>,
+}
+
+/// A resource limit. A negative value means no limit.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Ulimit {
+    /// The limit in effect.
+    pub soft: i64,
+    /// The most that a process may raise it to.
+    pub hard: i64,
+}
+
+/// Something that appears at a path in the container.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Mount {
+    /// The absolute path in the container.
+    pub path: String,
+    /// Whether writes fail.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
+    /// What is mounted.
+    pub source: MountSource,
+}
+
+/// The origin of a mount's files.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum MountSource {
+    /// The job's volume with the same path, and what it is filled with while it is empty.
+    Volume(VolumeSeed),
+    /// A file or directory of the release. Each task gets its own copy.
+    Content(Content),
+    /// One of the cluster's small files, read when the task starts.
+    File {
+        /// Its path in the cluster.
+        name: String,
+        /// Its generation at the deployment, so that a new value makes a new version of the job.
+        generation: i64,
+        /// Its owner and mode in the container.
+        access: FileAccess,
+    },
+    /// A file system in memory, with these mount options.
+    Tmpfs(Vec<String>),
+}
+
+/// What an empty volume is filled with.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeSeed {
+    /// The image's files at the volume's path, as in Docker.
+    Image,
+    /// Nothing.
+    Empty,
+    /// A directory of the release.
+    Content(Content),
+}
+
+/// A tar archive among the registry's blobs, whose only top-level entry is [`CONTENT_ENTRY`].
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct Content {
+    /// The archive's digest, or `None` until it has been made.
+    pub digest: Option<Digest>,
+    /// The archive's size, bytes.
+    pub size: u64,
+    /// A hash of the names, modes and bytes of its files. Unlike the digest, it ignores times and
+    /// owners, which differ between two checkouts of the same files.
+    pub fingerprint: String,
+}
+
+/// The owner and permission bits of a file.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FileAccess {
+    /// The user's number.
+    pub uid: u32,
+    /// The group's number.
+    pub gid: u32,
+    /// The permission bits.
+    pub mode: u32,
+}
+
+impl Mount {
+    /// Returns the archive that this mount needs, if any.
+    pub fn content(&self) -> Option<&Content> {
+        match &self.source {
+            MountSource::Content(content) | MountSource::Volume(VolumeSeed::Content(content)) => {
+                Some(content)
+            }
+            _ => None,
+        }
+    }
+
+    /// Like [`Mount::content`], for filling it in.
+    pub fn content_mut(&mut self) -> Option<&mut Content> {
+        match &mut self.source {
+            MountSource::Content(content) | MountSource::Volume(VolumeSeed::Content(content)) => {
+                Some(content)
+            }
+            _ => None,
+        }
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        let path = &self.path;
+        let is_name = |part: &str| !["", ".", ".."].contains(&part);
+        let is_normal = path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_name));
+        if !is_normal || path.contains(char::is_control) {
+            return Err(format!("mount {path:?}: expected an absolute path below /"));
+        }
+        if self.content().is_some_and(|content| content.size > CONTENT_BYTES_MAX) {
+            return Err(format!("mount {path}: it is larger than {} MiB", CONTENT_BYTES_MAX >> 20));
+        }
+        let is_known = |option: &&String| match option.split_once('=') {
+            Some((name, value)) => {
+                TMPFS_SETTINGS.contains(&name)
+                    && value.chars().all(|c| c.is_ascii_alphanumeric() || c == '%')
+            }
+            None => TMPFS_FLAGS.contains(&option.as_str()),
+        };
+        match &self.source {
+            MountSource::Tmpfs(options) => match options.iter().find(|option| !is_known(option)) {
+                Some(option) => Err(format!("tmpfs {path}: unsupported option {option:?}")),
+                None => Ok(()),
+            },
+            MountSource::File { access, .. } if access.mode > 0o777 => {
+                Err(format!("mount {path}: the mode is at most 0777"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl ContainerOptions {
+    /// Returns whether nothing is set.
+    pub fn is_empty(&self) -> bool {
+        *self == ContainerOptions::default()
+    }
+
+    /// Returns whether a capability such as `CAP_NET_ADMIN` may be in `cap_add`.
+    pub fn may_add(capability: &str) -> bool {
+        ADDABLE_CAPABILITIES.contains(&capability) || CAPABILITIES.contains(&capability)
+    }
+
+    /// Validates the settings. Errors are user-facing messages.
+    pub fn validate(&self) -> Result<(), String> {
+        if self.mounts.len() > MOUNTS_MAX {
+            return Err(format!("a container has at most {MOUNTS_MAX} mounts"));
+        }
+        for (index, mount) in self.mounts.iter().enumerate() {
+            mount.validate()?;
+            if self.mounts[..index].iter().any(|other| other.path == mount.path) {
+                return Err(format!("mount {}: another has this path", mount.path));
+            }
+        }
+        if let Some(dir) = self.working_dir.as_ref().filter(|dir| !dir.starts_with('/')) {
+            return Err(format!("working_dir {dir:?}: expected an absolute path"));
+        }
+        if let Some(name) = self.cap_add.iter().find(|name| !ContainerOptions::may_add(name)) {
+            return Err(format!("the capability {name:?} cannot be added"));
+        }
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+        let is_network = |name: &&String| name.starts_with("net.") && name.chars().all(is_plain);
+        if let Some(name) = self.sysctls.keys().find(|name| !is_network(name)) {
+            return Err(format!("sysctl {name:?}: only those under `net.` can be set"));
+        }
+        match self.ulimits.keys().find(|name| !ULIMITS.contains(&name.as_str())) {
+            Some(name) => Err(format!("unknown ulimit {name:?}")),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn options_that_reach_beyond_the_container_are_refused() {
+        let tmpfs = |path: &str, option: &str| json!({ "mounts": [{ "path": path, "source": { "tmpfs": [option] } }] });
+        let validate = |options: serde_json::Value| {
+            serde_json::from_value::<ContainerOptions>(options).expect("known fields").validate()
+        };
+        assert_eq!(validate(tmpfs("/run", "size=64m")), Ok(()));
+        for (options, wanted) in [
+            (tmpfs("/run", "bind"), "unsupported option"),
+            (tmpfs("/run", "size=1,dev"), "unsupported option"),
+            (tmpfs("/a/../b", "rw"), "absolute path"),
+            (tmpfs("/", "rw"), "absolute path"),
+            (json!({ "cap_add": ["CAP_SYS_ADMIN"] }), "cannot be added"),
+            (json!({ "sysctls": { "vm.swappiness": "0" } }), "under `net.`"),
+            (json!({ "working_dir": "app" }), "absolute path"),
+        ] {
+            let error = validate(options).expect_err(wanted);
+            assert!(error.contains(wanted), "{error}");
+        }
+    }
+}

@@ -1,0 +1,19 @@
+//! Credentials for another registry.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+/// A user name with its password or access token.
+#[derive(Clone, PartialEq, Eq)]
+pub struct RegistryLogin {
+    /// The user's name.
+    pub username: String,
+    /// The password.
+    pub password: String,
+}
+
+impl RegistryLogin {
+    /// Returns the value of an `Authorization` header.
+    pub(super) fn basic(&self) -> String {
+        format!("Basic {}", BASE64_STANDARD.encode(format!("{}:{}", self.username, self.password)))
+    }
+}
