@@ -17,13 +17,15 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, RwLock, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// The handshake timeout.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval for polling the certificate files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+/// The least time between reloads that failed handshakes cause, since anybody can fail one.
+const EARLY_RELOAD_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The first byte of a TLS handshake.
 pub const HANDSHAKE_BYTE: u8 = 0x16;
@@ -44,6 +46,8 @@ pub struct Tls {
     reloads: watch::Sender<()>,
     failures: Mutex<BTreeMap<&'static str, u64>>,
     log_limiter: Mutex<LogLimiter>,
+    /// Makes the task that polls the files look at once.
+    handshake_failed: Arc<Notify>,
 }
 
 impl fmt::Debug for Tls {
@@ -64,9 +68,10 @@ impl Tls {
             reloads,
             failures,
             log_limiter: Mutex::new(LogLimiter::new()),
+            handshake_failed: Arc::default(),
         });
         tls.warn_if_expired();
-        tokio::spawn(watch_files(Arc::downgrade(&tls)));
+        tokio::spawn(watch_files(Arc::downgrade(&tls), tls.handshake_failed.clone()));
         Ok(tls)
     }
 
@@ -149,6 +154,7 @@ impl Tls {
         let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handshake(stream)).await;
         let accepted = accepted.unwrap_or_else(|late| Err(late.into()));
         if let Err(e) = &accepted {
+            self.handshake_failed.notify_one();
             let reason = failure_reason(e);
             let mut counted = self.failures.lock().unwrap_or_else(|e| e.into_inner());
             *counted.entry(reason).or_default() += 1;
@@ -211,7 +217,8 @@ impl Tls {
     /// Performs the client handshake with `host`, a DNS name or IP address.
     pub async fn connect(&self, host: &str, stream: TcpStream) -> io::Result<Stream> {
         let loaded = self.loaded();
-        let stream = handshake(loaded.client.clone(), host, stream).await?;
+        let stream = handshake(loaded.client.clone(), host, stream).await;
+        let stream = stream.inspect_err(|_| self.handshake_failed.notify_one())?;
         if let Stream::Dialled(dialled) = &stream {
             self.check(dialled.get_ref().1.peer_certificates(), &loaded)?;
         }
@@ -270,9 +277,15 @@ pub(crate) async fn handshake(
     Ok(Stream::Dialled(Box::new(stream)))
 }
 
-async fn watch_files(tls: Weak<Tls>) {
+async fn watch_files(tls: Weak<Tls>, handshake_failed: Arc<Notify>) {
+    let mut next_poll = tokio::time::Instant::now() + RELOAD_INTERVAL;
     loop {
-        tokio::time::sleep(RELOAD_INTERVAL).await;
+        tokio::time::sleep(EARLY_RELOAD_INTERVAL).await;
+        let _ = tokio::time::timeout_at(next_poll, handshake_failed.notified()).await;
+        let is_early = tokio::time::Instant::now() < next_poll;
+        if !is_early {
+            next_poll = tokio::time::Instant::now() + RELOAD_INTERVAL;
+        }
         let Some(tls) = tls.upgrade() else { return };
         let file = tls.options.cert.display().to_string();
         match tls.reload() {
@@ -281,6 +294,8 @@ async fn watch_files(tls: Weak<Tls>) {
                 tracing::info!(file, "reloaded the TLS certificate");
                 tls.warn_if_expired();
             }
+            // Failed handshakes must not flood the log.
+            Err(_) if is_early => {}
             Err(error) => tracing::warn!(
                 file,
                 error,

@@ -234,6 +234,21 @@ async fn client_uses_replaced_cluster_file_immediately() {
 }
 
 #[tokio::test]
+async fn failed_handshake_makes_a_listener_reload() {
+    let (old, new) = (Files::new(), Files::new());
+    let node = Tls::open(old.options()).expect("it fits");
+    let begun = std::time::Instant::now();
+    for file in ["cluster.pem", "server.pem", "server.key"] {
+        std::fs::copy(new.at(file), old.at(file)).expect("a copy");
+    }
+    let caller = ClusterCa::client_tls(&new.at("cluster.pem"), "ann").expect("a caller");
+    while !meet(&node, async |stream| caller.connect("127.0.0.1", "h2", stream).await).await.1 {
+        assert!(begun.elapsed() < Duration::from_secs(9), "it waits for the regular poll");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[tokio::test]
 async fn nodes_stay_connected_during_ca_rotation() {
     let (old, new) = (Files::new(), Files::new());
     let read = |files: &Files| std::fs::read_to_string(files.at("cluster.pem")).expect("a file");

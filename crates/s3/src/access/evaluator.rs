@@ -222,9 +222,10 @@ impl<'a> Evaluator<'a> {
         if self.upload.as_ref().is_some_and(|upload| !began(upload)) {
             return foreign("upload");
         }
-        // Anonymous writers own nothing, so a publicly writable bucket has no owners to protect
-        // from each other, and a put may replace any object.
-        let is_open = self.bucket_grants(Permission::Write).any(|g| g.to == Grantee::Everybody);
+        // The cluster owns what anonymous writers put, so in a publicly writable bucket a put may
+        // replace the cluster's objects. Those of users stay protected.
+        let is_open = self.bucket_grants(Permission::Write).any(|g| g.to == Grantee::Everybody)
+            && self.object.as_ref().is_none_or(|(head, _)| head.owner.is_none());
         if !(action == "DeleteObject" || action == "PutObject" && !is_open) {
             return verdict;
         }

@@ -272,6 +272,10 @@ async fn bucket_is_created_with_acl_ownership_and_tags() {
         .await;
     assert_eq!(nodes.request_unsigned("PUT", "/new/x", &[], b"data").await.0, 200);
     by(&mut nodes, &ann, &[("PUT", "/new", &[], "", 409), ("PUT", "/other", &[], "", 403)]).await;
+    // Everybody may write, but nobody replaces a user's object.
+    by(&mut nodes, &ann, &[("PUT", "/new/hers", &[], "data", 200)]).await;
+    assert_eq!(nodes.request_unsigned("PUT", "/new/hers", &[], b"other").await.0, 403);
+    assert_eq!(nodes.request_unsigned("PUT", "/new/x", &[], b"data").await.0, 200);
     // Re-creating the bucket applies the new ACL and keeps everything else.
     nodes
         .assert_responses(&[
