@@ -11,6 +11,7 @@ use std::cell::RefCell;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 use synod_testkit::{require_root, scaled, skip};
 
@@ -29,13 +30,13 @@ type Limit<'a> = (&'a str, usize, usize, &'a str, &'a dyn Fn(usize) -> Outcome);
 struct MemoryCap(PathBuf);
 
 impl MemoryCap {
-    fn new(bytes: usize) -> MemoryCap {
+    fn new(name: &str, bytes: usize) -> MemoryCap {
         require_root("limit a node's memory");
         let (parent, file) = match Path::new("/sys/fs/cgroup/memory") {
             v1 if v1.exists() => (v1, "memory.limit_in_bytes"),
             _ => (Path::new("/sys/fs/cgroup"), "memory.max"),
         };
-        let cap = MemoryCap(parent.join(format!("synod-budgets-{}", std::process::id())));
+        let cap = MemoryCap(parent.join(format!("synod-budgets-{name}-{}", std::process::id())));
         let made = std::fs::create_dir(&cap.0)
             .and_then(|()| std::fs::write(cap.0.join(file), bytes.to_string()));
         if let Err(e) = made {
@@ -100,10 +101,23 @@ fn each(count: usize, text: impl Fn(usize) -> String) -> String {
     (0..count).map(text).collect::<Vec<_>>().concat()
 }
 
+/// The limits that plain HTTP, DNS, ZooKeeper's protocol and the command line reach. The script starts a
+/// node and a balancer in the control group, and prints each limit that does not hold.
+#[test]
+fn memory_capped_node_enforces_the_limits_of_the_other_apis() {
+    let cap = MemoryCap::new("other", 1 << 30);
+    let dir = tempfile::tempdir().expect("a directory");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/memory_budgets/limits.py");
+    let mut python = Command::new("python3");
+    python.arg("-B").arg(script).arg(env!("CARGO_BIN_EXE_synod")).arg(&cap.0).current_dir(dir.path());
+    python.env("PORTS", each(8, |_| format!("{} ", free_ports(1)[0])));
+    assert!(python.status().expect("Python runs").success());
+}
+
 #[test]
 fn memory_capped_node_enforces_request_size_limits() {
     // Declared first, so that it is removed after the node has ended.
-    let cap = MemoryCap::new(1 << 30);
+    let cap = MemoryCap::new("main", 1 << 30);
     let ports = free_ports(2);
     let zookeeper_address = format!("127.0.0.1:{}", ports[0]);
     let zookeeper_url = format!("http://{zookeeper_address}");

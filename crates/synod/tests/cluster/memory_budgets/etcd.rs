@@ -64,6 +64,9 @@ pub fn requests(node: &Cluster) {
         let ops = vec![r#"{"request_range":{"key":"Ymln"}}"#; count].join(",");
         post(node, "/v3/kv/txn", "", format!(r#"{{"success":[{ops}]}}"#).as_bytes())
     };
+    let depth = |levels: usize| {
+        run(node, vec![(0..levels).fold(put("deep", 1), |op, _| Request::RequestTxn(txn(vec![op])))])
+    };
     let (large, much) = ("request is too large", "would read more than 64 MiB");
     let largest = REQUEST_BYTES - 1_024;
     check(
@@ -72,6 +75,7 @@ pub fn requests(node: &Cluster) {
             ("request", largest, REQUEST_BYTES + 1, large, &value),
             ("key", 32_000, 32_001, "", &key),
             ("operations", 128, 129, "too many operations", &operations),
+            ("depth", 49, 50, "recursion limit", &depth),
             ("reads", 63, 64, much, &reads),
             ("spans", 2, 128, much, &spans),
             ("reads of a new value", 7, 63, much, &read_back),

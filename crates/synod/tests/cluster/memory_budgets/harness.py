@@ -1,0 +1,213 @@
+"""A node in a control group, clients for it, and the checks that `limits.py` applies."""
+
+import hashlib
+import hmac
+import http.client
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from typing import Any, Callable, Iterable, Optional
+from urllib.parse import quote
+
+MIB = 1 << 20
+SYNOD, CGROUP = sys.argv[1:3]
+SCALE = float(os.environ.get("TEST_TIME_SCALE", "1"))
+CLIENT, PEER, S3, ZOOKEEPER, CONSUL, FRONT, PAGES, DNS = map(int, os.environ["PORTS"].split())
+failures: list[str] = []
+
+
+class Refused(Exception):
+    """The server's refusal of a request."""
+
+
+#: A limit's name, a size that is served, a size that is refused, a part of the refusal, and a
+#: function that sends a request of a size.
+Limit = tuple[str, int, int, str, Callable[[int], Any]]
+
+
+def connect(port: int, source: str = "127.0.0.1") -> socket.socket:
+    return socket.create_connection(("127.0.0.1", port), 120 * SCALE, (source, 0))
+
+
+def request(
+    port: int, method: str, path: str, body: Any = b"", headers: Optional[dict[str, str]] = None
+) -> http.client.HTTPResponse:
+    """Returns a successful response, whose body is not read yet."""
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=120 * SCALE)
+    try:
+        connection.request(method, path, body, {"Connection": "close", **(headers or {})})
+    except (BrokenPipeError, ConnectionResetError):
+        pass  # A refusal can precede the end of the body.
+    try:
+        response = connection.getresponse()
+    except (OSError, http.client.HTTPException) as error:
+        raise Refused(f"closed: {error!r}") from None
+    if response.status >= 300:
+        raise Refused(f"{response.status} {response.read(2000).decode(errors='replace')}")
+    return response
+
+
+def call(port: int, method: str, path: str, body: Any = b"", **headers: str) -> bytes:
+    named = {name.replace("_", "-"): value for name, value in headers.items()}
+    return request(port, method, path, body, named).read()
+
+
+def synod(*args: str) -> str:
+    command = [SYNOD, "--endpoints", f"127.0.0.1:{CLIENT}", *args]
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    if done.returncode:
+        raise Refused(done.stderr)
+    return done.stdout
+
+
+def wait_for(attempt: Callable[[], Any]) -> Any:
+    """Returns the first result that is neither a refusal nor `None` nor `False`."""
+    deadline, last = time.monotonic() + 60 * SCALE, None
+    while time.monotonic() < deadline:
+        try:
+            last = attempt()
+            if last is not None and last is not False:
+                return last
+        except (Refused, OSError) as error:
+            last = error
+        time.sleep(0.1)
+    raise Refused(f"waited in vain: {last}")
+
+
+def in_parallel(send: Callable[[int], Any], numbers: Iterable[int]) -> None:
+    with ThreadPoolExecutor(24) as pool:
+        for _ in pool.map(send, numbers):
+            pass
+
+
+def up_to(add: Callable[[int], Any]) -> Callable[[int], None]:
+    """Turns a function that adds one item into one that fills up to a count."""
+    done = [0]
+
+    def fill(count: int) -> None:
+        in_parallel(add, range(done[0], count))
+        done[0] = count
+
+    return fill
+
+
+class Processes(ExitStack):
+    """A new node with these flags, and whatever else a section starts."""
+
+    def __init__(self, *flags: str) -> None:
+        super().__init__()
+        self.dir = self.enter_context(tempfile.TemporaryDirectory(dir="."))
+        ports = dict(client=CLIENT, peer=PEER, s3=S3, zookeeper=ZOOKEEPER, consul=CONSUL)
+        urls = [f"--listen-{api}-urls=http://127.0.0.1:{port}" for api, port in ports.items()]
+        self.start("server", "--data-dir=data", "--listen-http-urls=", *urls, *flags)
+        wait_for(lambda: call(CLIENT, "GET", "/-/ready"))
+        wait_for(serves_others)
+
+    def start(self, *args: str) -> None:
+        def enter_cgroup() -> None:
+            with open(f"{CGROUP}/cgroup.procs", "w") as procs:
+                procs.write("0")
+
+        log = self.enter_context(open(f"{self.dir}/{args[0]}.log", "w+"))
+        child = subprocess.Popen([SYNOD, *args], cwd=self.dir, stderr=log, preexec_fn=enter_cgroup)
+
+        def stop() -> None:
+            if child.poll() is not None:
+                log.seek(0)
+                failures.append(f"{args[0]} ended with {child.returncode}: {log.read()[-2000:]}")
+            child.kill()
+            child.wait()
+
+        self.callback(stop)
+
+
+def serves_others() -> bytes:
+    return call(CLIENT, "POST", "/v3/kv/put", '{"key": "b3RoZXI="}')
+
+
+def expect(name: str, found: Any, wanted: Any) -> None:
+    print(f"checked {name}", flush=True)
+    if found != wanted:
+        failures.append(f"{name}: expected {wanted!r}, found {found!r:.400}")
+
+
+def check(*limits: Limit) -> None:
+    """Checks for each limit that one request is served, that the other is refused within a second,
+    and that another client is still served."""
+    for name, served, refused, text, send in limits:
+        print(f"checking the limit on {name}", flush=True)
+        try:
+            send(served)
+        except Refused as why:
+            failures.append(f"{name}: {served} is refused: {why!s:.400}")
+        begun = time.monotonic()
+        try:
+            send(refused)
+            failures.append(f"{name}: {refused} is served")
+        except Refused as why:
+            if text not in str(why):
+                failures.append(f"{name}: expected {text!r} in {why!s:.400}")
+            elif (took := time.monotonic() - begun) > SCALE:
+                failures.append(f"{name}: the refusal took {took:.1f} s")
+        serves_others()
+
+
+class ObjectClient:
+    """Signs S3 requests with the cluster's key pair. A query must be sorted and encoded."""
+
+    def __init__(self) -> None:
+        variables = wait_for(lambda: synod("object", "key")).split()
+        self.key, self.secret = (word.split("=")[1] for word in variables if "=" in word)
+
+    def _sign(self, now: str, canonical: list[str]) -> str:
+        scope, key = [now[:8], "us-east-1", "s3", "aws4_request"], f"AWS4{self.secret}".encode()
+        digest = hashlib.sha256("\n".join([*canonical, "UNSIGNED-PAYLOAD"]).encode()).hexdigest()
+        for part in [*scope, f"AWS4-HMAC-SHA256\n{now}\n{'/'.join(scope)}\n{digest}"]:
+            key = hmac.digest(key, part.encode(), "sha256")
+        return key.hex()
+
+    def request(
+        self, method: str, path: str, query: str = "", body: Any = b"", expires: int = 600, **headers: str
+    ) -> http.client.HTTPResponse:
+        now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        credential = quote(f"{self.key}/{now[:8]}/us-east-1/s3/aws4_request", safe="")
+        signed = (
+            f"X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential={credential}&X-Amz-Date={now}"
+            f"&X-Amz-Expires={expires}&X-Amz-SignedHeaders=host&{query}"
+        ).rstrip("&")
+        signature = self._sign(now, [method, path, signed, f"host:127.0.0.1:{S3}\n", "host"])
+        named = {name.replace("_", "-"): value for name, value in headers.items()}
+        return request(S3, method, f"{path}?{signed}&X-Amz-Signature={signature}", body, named)
+
+
+def varint(number: int) -> bytes:
+    return bytes([number]) if number < 128 else bytes([number & 127 | 128]) + varint(number >> 7)
+
+
+def field(tag: int, *parts: bytes) -> bytes:
+    """Encodes a protobuf field that holds a string or a message."""
+    contents = b"".join(parts)
+    return varint(tag << 3 | 2) + varint(len(contents)) + contents
+
+
+def snappy(*literals: bytes) -> bytes:
+    """Returns a snappy block of these literals, each with five bytes before it."""
+    encoded = (b"\xfc" + (len(one) - 1).to_bytes(4, "little") + one for one in literals)
+    return varint(sum(map(len, literals))) + b"".join(encoded)
+
+
+def receive(stream: socket.socket, count: int) -> bytes:
+    data = b""
+    try:
+        while len(data) < count and (more := stream.recv(count - len(data))):
+            data += more
+    except (ConnectionResetError, TimeoutError):
+        pass
+    if len(data) < count:
+        raise Refused("closed or silent")
+    return data

@@ -1,0 +1,437 @@
+"""Sends the largest legal request and a larger one, for each limit of a table.
+
+Usage: PORTS="EIGHT PORTS" limits.py SYNOD CGROUP [SECTION...]
+"""
+
+import base64
+import itertools
+import json
+import os
+import shutil
+import socket
+import struct
+import sys
+import threading
+import time
+from typing import Any, Callable, Iterator
+
+from harness import CLIENT, CONSUL, DNS, FRONT, MIB, PAGES, SCALE, ZOOKEEPER
+from harness import ObjectClient, Processes, Refused, call, check, connect, expect, failures
+from harness import field, in_parallel, receive, request, snappy, synod, up_to, varint, wait_for
+
+MEMORY = "memory budget for requests (512 MiB"
+H2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
+
+
+def b64(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
+
+
+def h2_frames(stream: socket.socket) -> Iterator[tuple[int, bytes]]:
+    while head := receive(stream, 9):
+        yield head[3], receive(stream, int.from_bytes(head[:3], "big"))
+
+
+def connections() -> None:
+    flags = ["--max-connections=60", "--max-connections-per-address=40"]
+    with Processes(*flags) as held:
+
+        def hold(source: str) -> None:
+            stream = held.enter_context(connect(CLIENT, source))
+            stream.sendall(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n")
+            receive(stream, 1)
+
+        def all_of(count: int) -> None:
+            streams = [connect(CLIENT, "127.0.0.3") for _ in range(count - 40)]
+            try:
+                for stream in streams:
+                    stream.sendall(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n")
+                    receive(stream, 1)
+            finally:
+                for stream in streams:
+                    stream.shutdown(socket.SHUT_WR)
+                    while stream.recv(1000):
+                        pass
+
+        check(
+            ("connections of an address", 40, 41, "closed", up_to(lambda _: hold("127.0.0.2"))),
+            ("connections", 60, 61, "closed", lambda count: tolerant(all_of, count)),
+        )
+
+
+def tolerant(send: Callable[[int], Any], size: int) -> None:
+    """Counts a connection that the server has reset as a refusal."""
+    try:
+        send(size)
+    except OSError as error:
+        raise Refused(f"closed: {error}") from None
+
+
+def cells() -> None:
+    with Processes() as held:
+        synod("cell", "create", "big", "--prefix", "big/")
+
+        def run(*ops: Any) -> bytes:
+            body = json.dumps({"txn": {"success": ops}})
+            return call(CLIENT, "POST", "/synod/v1/transaction/run", body)
+
+        def nested(levels: int) -> bytes:
+            body = '{"success":[{"request_txn":' * levels + '{"success":[{"request_range":{"key":"YQ=="}}]}'
+            return call(CLIENT, "POST", "/v3/kv/txn", body + "}]}" * levels)
+
+        def across(count: int) -> bytes:
+            span = {"key": b64("big/000"), "range_end": b64(f"big/{count:03}")}
+            return run({"request_range": span}, {"request_range": {"key": b64("other")}})
+
+        value, other = b64("x" * MIB), {"request_put": {"key": b64("other")}}
+        for number in range(180):
+            put = {"request_put": {"key": b64(f"big/{number:03}"), "value": value}}
+            wait_for(lambda: run(put, other))
+        names = itertools.count(1)
+
+        def create(count: int) -> None:
+            for number in names:
+                synod("cell", "create", f"c{number}", "--prefix", f"c{number}/")
+                if number == count - 1:
+                    return
+
+        backups = up_to(lambda _: held.enter_context(request(CLIENT, "GET", "/synod/backup")))
+        check(
+            ("depth of a transaction in JSON", 41, 42, "recursion limit", nested),
+            ("memory of a transaction over cells", 60, 180, MEMORY, across),
+            ("backups", 4, 5, "4 backups are reading", backups),
+            ("cells", 31, 32, "limit of 31 cells", create),
+        )
+
+
+def snapshots() -> None:
+    with Processes() as held:
+        value = base64.b64encode(os.urandom(MIB)).decode()
+        for number in range(40):
+            call(CLIENT, "POST", "/v3/kv/put", json.dumps({"key": b64(str(number)), "value": value}))
+
+        def save(_: int) -> None:
+            response = held.enter_context(request(CLIENT, "POST", "/v3/maintenance/snapshot", "{}"))
+            if b"error" in (start := response.read(150))[:10]:
+                raise Refused(start.decode())
+
+        check(("snapshots", 8, 9, "8 snapshots are already", up_to(save)))
+
+
+def jobs() -> None:
+    with Processes():
+        names = (f"job{number}" for number in itertools.count())
+
+        def run(*args: str, command: tuple[str, ...] = ("true",)) -> None:
+            synod("job", "run", "--detach", "--name", (name := next(names)), *args, "--command", *command)
+            synod("job", "stop", name)
+
+        def deploy(*args: str) -> None:
+            synod("deploy", next(names), "--detach", *args, "--command", "true")
+
+        def words(size: int) -> None:
+            run(command=("x" * (size - 3 * 65_536), *["x" * 65_536] * 3))
+
+        def volumes(count: int) -> None:
+            deploy(*(f"--volume=v{number}" for number in range(count)))
+
+        check(
+            ("tasks", 10_000, 10_001, "1 to 10000 tasks", lambda n: run(f"--count={n}")),
+            ("tasks together", 40, 41, "1 to 40 tasks", lambda n: run(f"--count={n}", "--together")),
+            ("a command", 256 << 10, (256 << 10) + 1, "262144", words),
+            ("volumes", 8, 9, "at most 8 volumes", volumes),
+            ("a volume's path", 255, 256, "255 bytes", lambda n: deploy("--volume=v:" + "p" * n)),
+            ("grace", 3600, 3601, "at most 1h", lambda n: deploy(f"--stop-grace-period={n}s")),
+            ("check interval", 3600, 3601, "to 1h", lambda n: deploy(f"--check-interval={n}s")),
+            ("check timeout", 100, 99, "100ms to", lambda n: deploy(f"--check-timeout={n}ms")),
+            ("check failures", 1000, 1001, "1 to 1000", lambda n: deploy(f"--check-failures={n}")),
+            ("check host", 260, 261, "host", lambda n: deploy("--check-path=/", "--check-host", "h" * n)),
+        )
+
+
+def console() -> None:
+    with Processes("--jobs", "--log-level=debug"):
+        chatty = ["sh", "-c", "yes | head -c 3000000"]
+        wait_for(lambda: synod("job", "run", "--name=chatty", "--count=13", "--cores=0.05", "--memory=8M", "--command", *chatty))
+        print(call(CLIENT, "GET", "/synod/job/logs?job=chatty")[:300])
+        print(synod("job", "status", "chatty", "--output=json")[:1500])
+        print(call(CLIENT, "GET", "/synod/log")[:300])
+
+
+class ZooKeeper:
+    def __init__(self) -> None:
+        self.stream = connect(ZOOKEEPER)
+        self._exchange(struct.pack(">iqiqi16x", 0, 0, 40_000, 0, 16))
+
+    def _exchange(self, message: bytes) -> bytes:
+        self.stream.sendall(self.text(message))
+        return receive(self.stream, int.from_bytes(receive(self.stream, 4), "big"))
+
+    @staticmethod
+    def text(data: bytes) -> bytes:
+        return struct.pack(">i", len(data)) + data
+
+    def call(self, kind: int, body: bytes) -> None:
+        if error := struct.unpack_from(">iqi", self._exchange(struct.pack(">ii", 1, kind) + body))[2]:
+            raise Refused(f"error {error}.")
+
+    def create(self, paths: list[str], data: bytes = b"") -> None:
+        rest = self.text(data) + struct.pack(">ii", 1, 31) + self.text(b"world") + self.text(b"anyone") + bytes(4)
+        ops = (struct.pack(">i?i", 1, False, -1) + self.text(path.encode()) + rest for path in paths)
+        self.call(14, b"".join(ops) + struct.pack(">i?i", -1, True, -1))
+
+
+def zookeeper() -> None:
+    with Processes():
+        client = wait_for(ZooKeeper)
+        client.create(["/p"], b"x" * 20_000)
+        for first in range(0, 250_000, 5_000):
+            client.create([f"/p/{number}" for number in range(first, first + 5_000)])
+
+        def children(count: int) -> None:
+            if count > 250_000:
+                client.create(["/p/last"])
+            client.call(8, client.text(b"/p") + b"\0")
+
+        check(("children", 250_000, 250_001, "error -8.", children))
+        page = json.loads(call(CLIENT, "GET", "/synod/zookeeper?path=/p"))
+        print({name: str(value)[:60] for name, value in page.items()})
+
+
+def consul() -> None:
+    with Processes() as held:
+
+        def put(path: str, body: Any = b"") -> bytes:
+            return call(CONSUL, "PUT", f"/v1/{path}", body)
+
+        def txn(keys: Any, value: str = "", padding: int = 0) -> None:
+            ops = [{"KV": {"Verb": "set", "Key": key, "Value": value}} for key in keys]
+            put("txn", json.dumps(ops).ljust(padding))
+
+        def read_keys(count: int) -> None:
+            if count > 100_000:
+                txn(["many/last"])
+            call(CONSUL, "GET", "/v1/kv/many/?recurse")
+
+        def read_bytes(count: int) -> None:
+            large(count)
+            call(CONSUL, "GET", "/v1/kv/large/?recurse")
+
+        def block(count: int) -> None:
+            path = b"/v1/kv/none?index=999999999&wait=10m"
+            head = b"\x82\x86\x01\x01x\x04" + bytes([len(path)]) + path
+            frames = (struct.pack(">I", len(head))[1:] + struct.pack(">BBI", 1, 5, 2 * n + 1) + head for n in range(count))
+            held.enter_context(connect(CONSUL)).sendall(H2_PREFACE + b"".join(frames))
+
+        wait_for(lambda: put("kv/first"))
+        in_parallel(lambda n: txn(f"many/{n}-{k}" for k in range(125)), range(800))
+        large = up_to(lambda n: put(f"kv/large/{n}", b"x" * (512 << 10)))
+        check(
+            ("Consul's key", 8 << 10, (8 << 10) + 1, "413", lambda n: put("kv/" + "k" * n)),
+            ("Consul's value", 512 << 10, (512 << 10) + 1, "413", lambda n: put("kv/v", b"x" * n)),
+            ("Consul's operations", 128, 129, "413", lambda n: txn(map(str, range(n)))),
+            ("Consul's transaction", MIB, MIB + 1, "413", lambda n: txn(["t"], padding=n)),
+            ("keys that Consul reads", 100_000, 100_001, "413", read_keys),
+            ("bytes that Consul reads", 127, 129, "413", read_bytes),
+            ("a session's body", 2048, 2049, "413", lambda n: put("session/create", "{}".ljust(n))),
+            ("a session's TTL", 86_400, 86_401, "500", lambda n: put("session/create", f'{{"TTL":"{n}s"}}')),
+            ("sessions", 9_998, 9_999, "429", up_to(lambda _: put("session/create"))),
+        )
+        block(20_000)
+
+        def is_full() -> bool:
+            try:
+                call(CONSUL, "GET", "/v1/kv/none?index=999999999&wait=1ms")
+            except Refused as why:
+                return str(why).startswith("429")
+            return False
+
+        expect("blocking queries", wait_for(is_full), True)
+        put("kv/first")
+
+
+def serve_backend(listener: socket.socket) -> None:
+    """Responds to every request with status 200, whatever the size of its head."""
+    while True:
+        stream, _ = listener.accept()
+        with stream, stream.makefile("rb") as lines:
+            if b"\r\n" in lines:
+                stream.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+
+
+def balancer() -> None:
+    backend = socket.create_server(("127.0.0.1", 0))
+    threading.Thread(target=serve_backend, args=[backend], daemon=True).start()
+    with Processes() as held:
+        listen = {"endpoints": CLIENT, "listen": FRONT, "pages": PAGES, "dns": DNS}
+        held.start("proxy", "--register=kept", *(f"--{flag}=127.0.0.1:{port}" for flag, port in listen.items()))
+
+        def register(name: str, number: int, padding: int = 0) -> None:
+            address = "127.0.0.1" if name == "web" else f"127.1.{number // 250}.{number % 250 + 1}"
+            service = {"Name": name, "ID": f"{name}{number}", "Address": address, "Port": backend.getsockname()[1]}
+            call(PAGES, "PUT", "/v1/agent/service/register", json.dumps(service).ljust(padding))
+
+        def head(fields: str) -> None:
+            with connect(FRONT) as stream:
+                stream.sendall(f"GET /web/ HTTP/1.1\r\nHost: x\r\n{fields}\r\n".encode())
+                if b" 200" not in (status := receive(stream, 12)):
+                    raise Refused(status.decode())
+
+        def question(size: int) -> bytes:
+            """A query for all instances, which EDNS pads to this size."""
+            query = struct.pack(">6H", 1, 0, 1, 0, 0, 1) + b"\x04many\x07service\x06consul\0\0\x21\0\x01"
+            padding = size - len(query) - 15
+            return query + struct.pack(">BHHIHHH", 0, 41, 4096, 0, padding + 4, 12, padding) + bytes(padding)
+
+        def ask(stream: socket.socket, size: int = 100) -> bytes:
+            stream.settimeout(SCALE / 2)
+            stream.sendall(struct.pack(">H", size) + question(size))
+            return receive(stream, int.from_bytes(receive(stream, 2), "big"))
+
+        def ask_once(size: int) -> bytes:
+            with connect(DNS) as stream:
+                return ask(stream, size)
+
+        wait_for(lambda: register("web", 0) is None and head("") is None)
+        check(
+            ("a head", 64 << 10, (64 << 10) + 1, "431", lambda n: head("A: " + "a" * (n - 36) + "\r\n")),
+            ("fields", 128, 129, "431", lambda n: head("A: a\r\n" * (n - 1))),
+            ("a registration", 64 << 10, (64 << 10) + 1, "4", lambda n: register("web", 0, n)),
+            ("a DNS question", 4096, 4097, "closed", ask_once),
+            ("DNS connections", 256, 257, "silent", up_to(lambda _: ask(streams.enter_context(connect(DNS))))),
+        ) if (streams := held.enter_context(type(held).__base__())) else None
+        streams.close()
+        check(("registrations", 999, 1000, "1000", up_to(lambda n: register("many", n))))
+        wait_for(lambda: len(ask_once(100)) > 50_000)
+        with socket.socket(type=socket.SOCK_DGRAM) as udp:
+            udp.settimeout(10 * SCALE)
+            udp.sendto(question(100), ("127.0.0.1", DNS))
+            expect("an answer by UDP", 0 < len(udp.recv(65_535)) <= 1232, True)
+        with connect(FRONT) as stream:
+            stream.sendall(H2_PREFACE)
+            settings = dict(struct.iter_unpack(">HI", next(h2_frames(stream))[1]))
+            expect("streams of a connection", settings.get(3), 1000)
+
+
+def objects() -> None:
+    with Processes():
+        s3 = ObjectClient()
+        wait_for(lambda: s3.request("PUT", "/box") and s3.request("PUT", "/box/first"))
+
+        def policy(size: int) -> None:
+            rule = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::box/*"}
+            s3.request("PUT", "/box", "policy=", json.dumps({"Statement": rule}).ljust(size))
+
+        def grants(count: int) -> None:
+            grant = "<Grant><Grantee><ID>synod</ID></Grantee><Permission>READ</Permission></Grant>"
+            acl = f"<AccessControlPolicy><AccessControlList>{grant * count}</AccessControlList></AccessControlPolicy>"
+            s3.request("PUT", "/box", "acl=", acl)
+
+        def stream(mib: int) -> None:
+            # The declared size decides, so a size beyond the limit needs no body.
+            body = itertools.repeat(bytes(MIB), mib) if mib <= 5 << 10 else b""
+            s3.request("PUT", "/box/large", body=body, Content_Length=str(mib * MIB))
+            response = s3.request("GET", "/box/large")
+            expect("an object's size", sum(map(len, iter(lambda: response.read(MIB), b""))), mib * MIB)
+
+        large = 1280 if shutil.disk_usage(".").free > 16 << 30 else 400
+        check(
+            ("a policy", 20 << 10, (20 << 10) + 1, "400", policy),
+            ("grants", 100, 101, "more than 100", grants),
+            ("a URL's life", 604_800, 604_801, "604800", lambda n: s3.request("GET", "/box", expires=n)),
+            ("an object in MiB", large, (5 << 10) + 1, "EntityTooLarge", stream),
+        )
+        in_parallel(lambda n: s3.request("PUT", f"/box/{n}").read(), range(1000))
+        expect("a page of objects", s3.request("GET", "/box", "max-keys=2000").read().count(b"<Key>"), 1000)
+        in_parallel(lambda n: s3.request("PUT", f"/box{n}").read(), range(10_000))
+        expect("a page of buckets", s3.request("GET", "/", "max-buckets=20000").read().count(b"<Name>"), 10_000)
+
+
+def series(name: str, label: str, rest: bytes = b"") -> bytes:
+    labels = [(b"__name__", name.encode()), (b"l", label.encode())]
+    sample = rest or field(2, b"\x10" + varint(int(time.time() * 1000)))
+    return field(1, *(field(1, field(1, name), field(2, value)) for name, value in labels), sample)
+
+
+def write(*literals: bytes) -> None:
+    call(CLIENT, "POST", "/api/v1/write", snappy(*literals))
+
+
+def series_counts() -> None:
+    with Processes():
+        batches = up_to(lambda n: write(b"".join(series("m", f"{n}-{k}") for k in range(5000))))
+        check(("series, in 5,000s", 39, 40, "200000", batches))
+
+
+def pushes() -> None:
+    with Processes("--monitor-series=1000000"):
+
+        def push(group: str, count: int) -> None:
+            call(CLIENT, "PUT", f"/metrics/job/{group}", "".join(f'm{{n="{n}"}} 1\n' for n in range(count)))
+
+        def report(body: str, sender: str = "s") -> None:
+            call(CLIENT, "POST", f"/synod/series/tasks?sender={sender}&started=1&sequence={next(sequence)}", body)
+
+        def samples(count: int) -> str:
+            return "".join(f'synod_task_threads{{task="{n}"}} 1\n' for n in range(count))
+
+        def body(size: int) -> None:
+            # Each literal adds five bytes to the 32 MiB of an unknown field, and their length four.
+            message, extra = field(15, b"\xff" * (32 * MIB - 8)), size - (32 * MIB - 3) - 4
+            count = extra // 5 - 1
+            block = varint(len(message)) + snappy(message[:-count])[4:] + b"\xfc\0\0\0\0\xff" * count
+            call(CLIENT, "POST", "/api/v1/write", block + bytes(size - len(block)) if size > 40 * MIB else block)
+
+        def histograms(mib: int) -> None:
+            write(series("h", "", field(4, field(12, bytes(8000)))) * (mib * MIB // 8040))
+
+        sequence = itertools.count(1)
+        check(
+            ("a body as it is sent", 40 * MIB, 40 * MIB + 1, "413", body),
+            ("memory of a remote write", 0, 24, MEMORY, lambda n: n and histograms(n)),
+            ("a report", 8 * MIB, 8 * MIB + 1, "413", lambda n: report("#".ljust(n - 1) + "\n")),
+            ("a report's samples", 25_000, 25_001, "25000 samples", lambda n: report(samples(n))),
+            ("a report's sender", 512, 513, "512 bytes", lambda n: report("", "s" * n)),
+            ("reported series", 15_000, 15_001, "40000", lambda n: report(samples(n), "t")),
+            ("pushed samples", 200_000, 200_001, "200000", lambda n: push("large", n)),
+        )
+        call(CLIENT, "DELETE", "/metrics/job/large")
+        check(("pushed groups", 10_000, 10_001, "10000", up_to(lambda n: push(str(n), 1))))
+
+
+def lists_and_rules() -> None:
+    rules = [{"record": f"r{n}", "expr": f"count_over_time(vector(1)[{n}s:1s])"} for n in (10, 8_500_000)]
+    with open("rules.yml", "w") as file:
+        json.dump({"groups": [{"name": "large", "interval": "1s", "rules": rules}]}, file)
+    with Processes("--monitor-rules=../rules.yml", "--monitor-shipped-rules=false"):
+
+        def evaluated() -> Any:
+            found = json.loads(call(CLIENT, "GET", "/api/v1/rules"))["data"]["groups"][0]["rules"]
+            return found[1]["health"] != "unknown" and [MEMORY in rule.get("lastError", "") for rule in found]
+
+        expect("memory of a rule", wait_for(evaluated), [False, True])
+    with Processes():
+        for first in range(0, 3200, 100):
+            write(b"".join(series("wide", f"{n}".ljust(60_000, "x")) for n in range(first, first + 100)))
+
+        def listing(path: str) -> Callable[[int], bytes]:
+            return lambda limit: call(CLIENT, "GET", f"/api/v1/{path}limit={limit}")
+
+        check(
+            ("memory of a list of series", 2000, 3200, MEMORY, listing("series?match[]=wide&")),
+            ("memory of a list of values", 2000, 3200, MEMORY, listing("label/l/values?")),
+        )
+
+
+SECTIONS = [connections, cells, snapshots, jobs, console, zookeeper, consul, balancer, objects]
+SECTIONS += [series_counts, pushes, lists_and_rules]
+
+for section in SECTIONS:
+    if section.__name__ in sys.argv[3:] or not sys.argv[3:]:
+        begun = time.monotonic()
+        try:
+            section()
+        except (Refused, OSError) as error:
+            failures.append(f"{section.__name__}: {error!r:.1000}")
+        print(f"{section.__name__} took {time.monotonic() - begun:.0f} s", flush=True)
+sys.exit("\n".join(failures) or None)
