@@ -69,8 +69,9 @@ const REDIS: [(&str, &str); 4] = [
     ("libatomic1", "12."),
 ];
 /// The kazoo ZooKeeper client and its test dependencies, in their own virtual environment.
-const KAZOO: [&str; 5] = [
+const KAZOO: [&str; 6] = [
     "kazoo==2.11.0",
+    "pure-sasl==0.6.2",
     "pytest==9.0.2",
     "pytest-timeout==2.4.0",
     "pyOpenSSL==25.3.0",

@@ -19,6 +19,16 @@ pub fn ip_identity(address: IpAddr) -> AuthId {
     auth_id("ip", address.to_canonical().to_string())
 }
 
+/// Returns the identity of a user who has logged in with SASL.
+pub fn sasl_identity(user: String) -> AuthId {
+    auth_id("sasl", user)
+}
+
+/// Returns the identity of a client certificate with this subject.
+pub fn x509_identity(subject: &str) -> AuthId {
+    auth_id("x509", subject.to_owned())
+}
+
 /// Returns the identity for these credentials, or `None` for an unknown scheme.
 pub fn authenticate(scheme: &[u8], credentials: &[u8]) -> Option<AuthId> {
     match scheme {
@@ -41,6 +51,8 @@ fn is_valid(to: &AuthId) -> bool {
         b"world" => *to == AuthId::ANYONE,
         b"digest" => is_pair(&to.id),
         b"ip" => is_network(&to.id),
+        b"sasl" => !to.id.is_empty(),
+        b"x509" => to.id.contains(&b'='),
         _ => false,
     }
 }
@@ -66,7 +78,8 @@ pub fn expand_acl(written: &Acl, ids: &[AuthId]) -> Option<Acl> {
         let entry_for = |grantee: &AuthId| AclEntry { perms: *perms, grantee: grantee.clone() };
         if grantee.scheme == "auth" {
             let before = acl.len();
-            acl.extend(ids.iter().filter(|id| id.scheme == "digest").map(entry_for));
+            let is_proven = |id: &&AuthId| matches!(&id.scheme[..], b"digest" | b"sasl" | b"x509");
+            acl.extend(ids.iter().filter(is_proven).map(entry_for));
             if acl.len() == before {
                 return None;
             }
@@ -128,7 +141,7 @@ mod tests {
         assert_eq!(expand_acl(&twice, &ids).map(|acl| acl.0.len()), Some(2));
         assert_eq!(expand_acl(&acl(&[(31, "auth", "")]), &ids[..1]), None);
         for (scheme, name) in
-            [("world", "all"), ("digest", "a"), ("digest", "a:"), ("ip", "x"), ("x509", "CN=a")]
+            [("world", "all"), ("digest", "a"), ("digest", "a:"), ("ip", "x"), ("x509", "a")]
         {
             assert_eq!(
                 expand_acl(&acl(&[open[0], (1, scheme, name)]), &ids),

@@ -13,7 +13,8 @@ pub struct Limit {
 }
 
 pub const RESPONSE_BYTES: Limit = Limit { name: "bytes of a response", max: 8 << 20 };
-/// A response up to this size needs none of the [`LARGE_RESPONSES`]. The data of any znode fit.
+/// A response up to this size needs none of the [`LARGE_RESPONSES`]. The data of any znode fits,
+/// unless the limit on requests was raised.
 pub const SMALL_RESPONSE_BYTES: usize = (1 << 20) + (64 << 10);
 pub const LARGE_RESPONSES: Limit = Limit { name: "large responses of a node", max: 8 };
 /// Timeout for a large response to get a permit.

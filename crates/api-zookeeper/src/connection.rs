@@ -2,7 +2,7 @@
 //! [`crate::reads`].
 
 use crate::auth;
-use crate::budget::{AUTH_BYTES, AUTH_IDS, EXPANDED_BYTES, Limit};
+use crate::budget::Limit;
 use crate::dispatcher::Notification;
 use crate::four_letter;
 use crate::jute::JuteWrite;
@@ -11,6 +11,7 @@ use crate::permissions::{self, AuditTarget};
 use crate::problems::ClientProblem;
 use crate::request::{self, ConnectRequest, Operation, Request, ResultShape, code, failing_op};
 use crate::response;
+use crate::sasl::Challenge;
 use crate::server::ServerState;
 use crate::traffic::Meter;
 use crate::watches::ConnectionId;
@@ -99,11 +100,12 @@ impl Transport {
     }
 }
 
-/// Serves a connection on behalf of the current task's caller.
+/// Serves a connection on behalf of the current task's caller, whose certificate has `subject`.
 pub async fn serve(
     server: &Arc<ServerState>,
     stream: Stream,
     address: SocketAddr,
+    subject: Option<&str>,
 ) -> io::Result<()> {
     let (message_bytes, io_timeout) = (server.limits.message_bytes, server.limits.io_timeout);
     let (input, output) = (BytesMut::new(), BytesMut::new());
@@ -115,7 +117,7 @@ pub async fn serve(
     };
     let connect = request::parse_connect(connect)
         .map_err(|_| protocol_error("the first message is malformed"))?;
-    let ids = initial_ids(server);
+    let ids = initial_ids(server, subject);
     let Some(session) = establish_session(server, &mut wire, &connect, &ids).await? else {
         return Ok(());
     };
@@ -133,6 +135,7 @@ pub async fn serve(
         deferred,
         heartbeat,
         queued,
+        challenge: None,
     };
     let served = match znode::owns_session(&server.cell, &session) {
         Ok(true) => connection.run().await,
@@ -174,8 +177,9 @@ async fn read_first_message(
 }
 
 /// Returns the caller's initial identities, before any `addauth`.
-fn initial_ids(server: &ServerState) -> Vec<AuthId> {
+fn initial_ids(server: &ServerState, subject: Option<&str>) -> Vec<AuthId> {
     let mut ids: Vec<AuthId> = access::from().map(auth::ip_identity).into_iter().collect();
+    ids.extend(subject.map(auth::x509_identity));
     if access::is_root(&server.cell.users()) {
         ids.push(AuthId::SUPER);
     }
@@ -306,7 +310,9 @@ pub struct Connection<'d> {
     /// An event held back because it is newer than the last response.
     deferred: Option<Notification>,
     heartbeat: Heartbeat,
-    queued: VecDeque<Request>,
+    pub queued: VecDeque<Request>,
+    /// The SASL challenge that the client has yet to answer.
+    pub challenge: Option<Challenge>,
 }
 
 /// The data needed to respond to a write request.
@@ -320,7 +326,7 @@ struct PendingWrite {
 
 /// Whether to keep the connection open.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum NextStep {
+pub enum NextStep {
     Continue,
     Close,
 }
@@ -451,6 +457,9 @@ impl Connection<'_> {
     }
 
     async fn handle_next(&mut self) -> io::Result<NextStep> {
+        if self.refuse_without_sasl()? {
+            return Ok(NextStep::Close);
+        }
         if matches!(self.queued.front(), Some(Request { operation: Operation::Write { .. }, .. })) {
             return self.handle_writes().await;
         }
@@ -471,15 +480,14 @@ impl Connection<'_> {
             }
             Operation::Unsupported(what) => {
                 self.server.record_unsupported(what);
-                // After any other error, a client would continue as if it were authenticated.
-                let error = if what == "sasl" { code::AUTH_FAILED } else { code::UNIMPLEMENTED };
-                self.reply_empty(xid, error)?;
+                self.reply_empty(xid, code::UNIMPLEMENTED)?;
             }
             Operation::Invalid(error) => self.reply_empty(xid, error)?,
             Operation::TooLarge(limit) => self.reject_over_limit(xid, limit)?,
             Operation::Auth { scheme, credentials } => {
-                return self.authenticate(xid, &scheme, &credentials).await;
+                return self.add_auth(xid, &scheme, &credentials).await;
             }
+            Operation::Sasl(token) => return self.sasl_step(xid, &token).await,
             read => self.handle_read(xid, read).await?,
         }
         Ok(NextStep::Continue)
@@ -489,46 +497,6 @@ impl Connection<'_> {
         let revision = znode::close(&self.server.cell, &self.session).await.map_err(to_io_error)?;
         response::write_reply(&mut self.wire.output, (xid, revision, 0), |_| {});
         Ok(NextStep::Close)
-    }
-
-    /// Adds an identity to the connection, and to the replicated session that authorizes its
-    /// writes.
-    async fn authenticate(
-        &mut self,
-        xid: i32,
-        scheme: &[u8],
-        credentials: &[u8],
-    ) -> io::Result<NextStep> {
-        let identity = auth::authenticate(scheme, credentials);
-        let others =
-            self.ids.iter().filter(|id| id.scheme == "digest" && Some(*id) != identity.as_ref());
-        let count = others.count() + usize::from(identity.is_some());
-        if let Err(limit) = AUTH_BYTES.check(credentials.len()).and(AUTH_IDS.check(count)) {
-            limit.report();
-            self.reply_empty(xid, code::AUTH_FAILED)?;
-            return Ok(NextStep::Close);
-        }
-        match identity {
-            Some(id) if self.ids.contains(&id) => {}
-            Some(id) => {
-                self.ids.push(id);
-                if !znode::set_auth_ids(&self.server.cell, &self.session, &self.ids)
-                    .await
-                    .map_err(to_io_error)?
-                {
-                    return Ok(NextStep::Close);
-                }
-            }
-            // The `ip` identity was added on connect.
-            None if scheme == b"ip" => {}
-            None => {
-                self.server.record_unsupported("addauth supports only the digest scheme");
-                self.reply_empty(xid, code::AUTH_FAILED)?;
-                return Ok(NextStep::Close);
-            }
-        }
-        self.reply_empty(xid, 0)?;
-        Ok(NextStep::Continue)
     }
 
     /// Expands an operation's ACL. An invalid ACL turns it into an operation that always fails.
@@ -560,7 +528,7 @@ impl Connection<'_> {
         for op in ops {
             let (op, shape) = self.expand_op(op);
             bytes += op_size(&op);
-            EXPANDED_BYTES.check(bytes)?;
+            self.server.limits.expanded_bytes().check(bytes)?;
             expanded.push((op, shape));
         }
         Ok(expanded)
@@ -631,6 +599,7 @@ impl Connection<'_> {
         &self,
         requests: Vec<Vec<ZnodeOp>>,
     ) -> io::Result<Result<Vec<synod_kv_state::ZnodeResponse>, i32>> {
+        let has_ttl = requests.iter().flatten().any(ZnodeOp::has_ttl);
         match znode::write(&self.server.cell, &self.session, requests).await {
             Ok(answers) => Ok(Ok(answers)),
             Err(err) => match err.kind() {
@@ -638,6 +607,10 @@ impl Connection<'_> {
                 ErrorCode::ResourceExhausted => Ok(Err(code::SYSTEM)),
                 // Larger than the server's request limit.
                 ErrorCode::InvalidArgument => Ok(Err(code::BAD_ARGUMENTS)),
+                ErrorCode::FailedPrecondition if has_ttl => {
+                    self.server.record_unsupported("createTTL before all members are upgraded");
+                    Ok(Err(code::UNIMPLEMENTED))
+                }
                 _ => Err(to_io_error(err)),
             },
         }

@@ -2,7 +2,7 @@
 //!
 //! **How a request runs**: a connection parses requests in order ([`request`]), proposes writes in
 //! batches ([`synod_kv_services::znode`]), reads from this member's published state, and responds in
-//! the same order ([`response`]). ACLs match the client's identities ([`auth`]). One dispatcher
+//! the same order ([`response`]). ACLs match the client's identities ([`auth`], [`sasl`]). One dispatcher
 //! delivers watch events to all connections ([`watches`]).
 //!
 //! **Invariants**
@@ -20,19 +20,22 @@ mod connection;
 mod dispatcher;
 mod four_letter;
 pub mod jute;
+mod login;
 mod metrics;
 mod permissions;
 mod problems;
 mod reads;
 mod request;
 mod response;
+mod sasl;
 mod server;
 mod traffic;
 mod watches;
 
 pub use metrics::METRICS;
 pub use problems::{ClientProblem, ProblemLog};
-pub use server::{Limits, Server};
+pub use sasl::SaslUsers;
+pub use server::{Limits, SaslConfig, Server};
 
 /// Returns whether `message` parses as a client request.
 pub fn is_request(message: bytes::Bytes) -> bool {

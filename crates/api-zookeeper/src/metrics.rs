@@ -54,6 +54,7 @@ pub fn operation_name(operation: &Operation) -> &'static str {
         Operation::MultiRead(_) => "multiRead",
         Operation::WhoAmI => "whoAmI",
         Operation::Auth { .. } => "addauth",
+        Operation::Sasl(_) => "sasl",
         Operation::Write { multi: true, .. } => "multi",
         Operation::Write { .. } => "write",
         Operation::Unsupported(_) | Operation::Invalid(_) | Operation::TooLarge(_) => "refused",

@@ -1,7 +1,7 @@
 //! Handles reads and watch requests.
 
 use crate::budget::{
-    CHILDREN, LARGE_RESPONSE_WAIT, LARGE_RESPONSES, Limit, RESPONSE_BYTES, RESTORED_WATCHES,
+    CHILDREN, LARGE_RESPONSE_WAIT, LARGE_RESPONSES, Limit, RESTORED_WATCHES,
     SMALL_RESPONSE_BYTES,
 };
 use crate::connection::{Connection, protocol_error, to_io_error};
@@ -53,7 +53,7 @@ impl Connection<'_> {
                 let mut paths = tree.ephemerals(&self.session).map_err(to_io_error)?;
                 paths.retain(|path| path.starts_with(&prefix));
                 if !self.reserve(list_bytes(&paths)).await? {
-                    return self.reject_over_limit(xid, RESPONSE_BYTES);
+                    return self.reject_over_limit(xid, self.server.limits.response_bytes());
                 }
                 self.catch_up(tree.revision()).await?;
                 let head = (xid, tree.revision(), 0);
@@ -104,7 +104,7 @@ impl Connection<'_> {
     /// Returns the bytes left for the current response after `used`.
     fn remaining_bytes(&self, used: usize) -> usize {
         let is_large = self.wire.large_response.is_some();
-        let max = if is_large { RESPONSE_BYTES.max } else { SMALL_RESPONSE_BYTES };
+        let max = if is_large { self.server.limits.response_bytes().max } else { SMALL_RESPONSE_BYTES };
         max.saturating_sub(used + FIXED_BYTES)
     }
 
@@ -172,7 +172,7 @@ impl Connection<'_> {
                 }
             }
             if !self.acquire_large_permit().await? {
-                return Ok(Err(RESPONSE_BYTES));
+                return Ok(Err(self.server.limits.response_bytes()));
             }
         }
     }
@@ -209,6 +209,12 @@ impl Connection<'_> {
             (Operation::GetChildren { .. }, Some(node)) => {
                 if let Err(limit) = self.append_children(&tree, path, node, &mut names).await? {
                     return self.reject_over_limit(xid, limit);
+                }
+            }
+            (Operation::GetData { .. }, Some(node)) => {
+                let fits = self.reserve(node.stat.data_length as usize).await?;
+                if !fits {
+                    return self.reject_over_limit(xid, self.server.limits.response_bytes());
                 }
             }
             (Operation::CountDescendants { .. }, Some(_)) if !self.authorize_read_below(path) => {
@@ -267,7 +273,7 @@ impl Connection<'_> {
             match (self.lookup(&tree, &path, perms::READ).await?, aspect) {
                 (Ok(Some(node)), WatchAspect::Node) => {
                     if !self.reserve(all.len() + node.stat.data_length as usize).await? {
-                        return self.reject_over_limit(xid, RESPONSE_BYTES);
+                        return self.reject_over_limit(xid, self.server.limits.response_bytes());
                     }
                     response::write_multi_header(&mut all, GET_DATA);
                     all.buffer(node.data().as_deref());

@@ -120,6 +120,8 @@ pub enum Operation {
         scheme: Bytes,
         credentials: Bytes,
     },
+    /// A step of SASL, with the client's token.
+    Sasl(Bytes),
     /// One write, or several applied atomically.
     Write {
         ops: Vec<(ZnodeOp, ResultShape)>,
@@ -156,6 +158,7 @@ pub mod code {
     pub const INVALID_ACL: i32 = -114;
     pub const AUTH_FAILED: i32 = -115;
     pub const NO_WATCHER: i32 = -121;
+    pub const SASL_REQUIRED: i32 = -124;
 }
 
 const CREATE: i32 = 1;
@@ -171,13 +174,10 @@ const CREATE_CONTAINER: i32 = 19;
 const CREATE_TTL: i32 = 21;
 
 /// Unimplemented opcodes, with their names in ZooKeeper's documentation.
-const UNIMPLEMENTED_OPS: [(i32, &str); 5] = [
-    (16, "reconfig"),
-    (20, "deleteContainer"),
-    (CREATE_TTL, "createTTL"),
-    (102, "sasl"),
-    (-10, "createSession"),
-];
+const UNIMPLEMENTED_OPS: [(i32, &str); 3] =
+    [(16, "reconfig"), (20, "deleteContainer"), (-10, "createSession")];
+/// The longest time to live in ms, as in ZooKeeper.
+const TTL_MS_MAX: i64 = (1 << 40) - 1;
 
 /// Watch types, indexed by ZooKeeper's `WatcherType` minus one.
 const WATCHER_TYPES: [WatchTypes; 5] = [
@@ -273,6 +273,7 @@ fn parse_operation(opcode: i32, r: &mut JuteReader) -> Result<Operation, ParseEr
                 recursive,
             })
         }
+        102 => Operation::Sasl(r.buffer()?.unwrap_or_default()),
         103 => Operation::Ephemerals { prefix: r.string()? },
         104 => Operation::CountDescendants { path: r.string()? },
         106 => {
@@ -285,7 +286,7 @@ fn parse_operation(opcode: i32, r: &mut JuteReader) -> Result<Operation, ParseEr
             Operation::AddWatch { path, mode }
         }
         107 => Operation::WhoAmI,
-        CREATE | CREATE2 | CREATE_CONTAINER | DELETE | SET_DATA | SET_ACL => {
+        CREATE | CREATE2 | CREATE_CONTAINER | CREATE_TTL | DELETE | SET_DATA | SET_ACL => {
             Operation::Write { ops: vec![parse_write(opcode, r, false)?], multi: false }
         }
         MULTI => {
@@ -340,17 +341,19 @@ fn parse_write(
     in_multi: bool,
 ) -> Result<(ZnodeOp, ResultShape), ParseError> {
     Ok(match opcode {
-        CREATE | CREATE2 | CREATE_CONTAINER => {
+        CREATE | CREATE2 | CREATE_CONTAINER | CREATE_TTL => {
             let (path, data) = (r.string()?, r.buffer()?);
             let acl = parse_acl(r)?;
             let flags = r.int()?;
+            let ttl_ms = if opcode == CREATE_TTL { r.long()? } else { -1 };
             // Outside a multi, only the opcode selects a container, not the flag.
             let is_container = opcode == CREATE_CONTAINER || in_multi && flags == 4;
             let (mode, sequential) = match flags {
+                5 | 6 if (1..=TTL_MS_MAX).contains(&ttl_ms) => (ZnodeMode::Ttl(ttl_ms as u64), flags == 6),
+                _ if opcode == CREATE_TTL => return Err(ParseError::Invalid(code::BAD_ARGUMENTS)),
                 0 | 2 | 4 if is_container => (ZnodeMode::Container, flags == 2),
                 0 | 2 | 4 => (ZnodeMode::Persistent, flags == 2),
                 1 | 3 => (ZnodeMode::Ephemeral, flags == 3),
-                5 | 6 => return Err(ParseError::Unsupported("a node with a time to live")),
                 _ => return Err(ParseError::Invalid(code::BAD_ARGUMENTS)),
             };
             if !is_valid_path(&path, sequential) {
@@ -428,9 +431,9 @@ mod tests {
     const OPEN: &[(i32, &str, &str)] = &[(31, "world", "anyone")];
 
     #[test]
-    fn unsupported_features_are_refused_by_name() {
+    fn a_ttl_flag_needs_its_own_opcode() {
         let aspect = |path, acl, flags| create(CREATE, path, acl, flags);
-        assert_eq!(aspect("/a", OPEN, 5), Operation::Unsupported("a node with a time to live"));
+        assert_eq!(aspect("/a", OPEN, 5), Operation::Invalid(code::BAD_ARGUMENTS));
         assert!(matches!(aspect("/a", OPEN, 3), Operation::Write { multi: false, .. }));
     }
 

@@ -56,6 +56,16 @@ pub fn write_reply(
     });
 }
 
+/// Writes the refusal of a SASL step. Unlike other errors it has a body, which Java's client reads.
+pub fn write_sasl_refusal(out: &mut BytesMut, xid: i32) {
+    write_frame(out, |out| {
+        out.put_i32(xid);
+        out.put_i64(0);
+        out.put_i32(code::AUTH_FAILED);
+        out.buffer(None);
+    });
+}
+
 /// Writes a watch event. A `revision` of -1 means unknown.
 pub fn write_event(out: &mut BytesMut, watch_event: &WatchEvent, revision: i64) {
     write_reply(out, (EVENT_XID, revision, 0), |out| {

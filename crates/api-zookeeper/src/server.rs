@@ -1,10 +1,11 @@
 //! The server's listeners and shared state.
 
-use crate::budget::LARGE_RESPONSES;
+use crate::budget::{EXPANDED_BYTES, LARGE_RESPONSES, Limit, RESPONSE_BYTES};
 use crate::connection;
 use crate::dispatcher::Dispatcher;
 use crate::metrics::Metrics;
 use crate::problems::{ClientProblem, ProblemLog};
+use crate::sasl::SaslUsers;
 use crate::traffic::Traffic;
 use std::io;
 use std::net::SocketAddr;
@@ -48,6 +49,30 @@ impl Default for Limits {
     }
 }
 
+impl Limits {
+    /// Returns `limit`, raised so that the largest message fits with room to spare.
+    fn at_least_a_message(&self, limit: Limit) -> Limit {
+        Limit { max: limit.max.max(self.message_bytes + (1 << 20)), ..limit }
+    }
+
+    pub(crate) fn response_bytes(&self) -> Limit {
+        self.at_least_a_message(RESPONSE_BYTES)
+    }
+
+    pub(crate) fn expanded_bytes(&self) -> Limit {
+        self.at_least_a_message(EXPANDED_BYTES)
+    }
+}
+
+/// Who may log in with SASL, and whether every client must.
+#[derive(Clone, Default)]
+pub struct SaslConfig {
+    /// Without users, SASL is refused.
+    pub users: SaslUsers,
+    /// Whether a client is disconnected if it sends a request before it has logged in.
+    pub is_required: bool,
+}
+
 /// The ports of the first listener without TLS and of the first with it.
 #[derive(Default)]
 pub struct Ports {
@@ -62,6 +87,7 @@ pub struct ServerState {
     pub metrics: Metrics,
     pub problems: ProblemLog,
     pub limits: Limits,
+    pub sasl: SaslConfig,
     pub ports: Ports,
     pub traffic: Arc<Traffic>,
     pub counts: Arc<ServerStats>,
@@ -91,6 +117,7 @@ impl Server {
         listening: &[ListenConfig],
         counts: Arc<ServerStats>,
         limits: Limits,
+        sasl: SaslConfig,
     ) -> io::Result<Server> {
         let (mut listeners, mut ports) = (Vec::new(), Ports::default());
         for listen in listening {
@@ -111,6 +138,7 @@ impl Server {
             metrics,
             problems,
             limits,
+            sasl,
             ports,
             traffic,
             counts,
@@ -188,6 +216,7 @@ async fn serve(
             .principal(&server.cell.users())
     });
     let caller = CallerContext::new(who, Some(address.ip()));
+    let subject = peer_cert.subject.as_deref();
     let revoked = async {
         match &tls {
             Some(tls) => tls.revoked(&peer_cert).await,
@@ -195,7 +224,7 @@ async fn serve(
         }
     };
     tokio::select! {
-        served = run_as_caller(caller, connection::serve(server, stream, address)) => served,
+        served = run_as_caller(caller, connection::serve(server, stream, address, subject)) => served,
         () = revoked => {
             tracing::info!(%address, "closing a connection: the client's certificate was revoked");
             Ok(())

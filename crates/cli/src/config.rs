@@ -1,7 +1,8 @@
-//! `synod config`: validates a monitoring configuration offline.
+//! `synod config`: validates or translates other programs' configuration files offline.
 
 use crate::Outcome;
 use crate::up::shell_quote;
+use crate::zookeeper::zoo_cfg;
 use clap::{Args, Subcommand};
 use std::path::{Path, PathBuf};
 use synod_monitor::config::{Config, LintReport};
@@ -22,16 +23,38 @@ enum ConfigCommand {
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
     },
+    /// Translate ZooKeeper's zoo.cfg into a node's settings, and report what becomes of each line
+    Zookeeper {
+        /// ZooKeeper's configuration file
+        file: PathBuf,
+        /// ID of the server to translate [default: the file myid in its dataDir]
+        #[arg(long)]
+        id: Option<String>,
+    },
 }
 
 /// Runs the command.
 pub fn run(args: &ConfigArgs) -> Outcome {
-    let ConfigCommand::Check { files } = &args.command;
+    let files = match &args.command {
+        ConfigCommand::Check { files } => files,
+        ConfigCommand::Zookeeper { file, id } => return translate(file, id.clone()),
+    };
     let wrong = files.iter().filter(|file| !check(file)).count();
     match wrong {
         0 => Ok(()),
         _ => Err(format!("{wrong} of {} files cannot be used", files.len())),
     }
+}
+
+fn translate(file: &Path, id: Option<String>) -> Outcome {
+    let at = file.display();
+    let bytes = std::fs::read(file).map_err(|e| format!("cannot read {at}: {e}"))?;
+    let text = String::from_utf8_lossy(&bytes);
+    let stored = || std::fs::read_to_string(Path::new(zoo_cfg::data_dir(&text)?).join("myid")).ok();
+    let id = id.or_else(stored);
+    let settings = zoo_cfg::translate(&text, id.as_deref().map(str::trim));
+    print!("{}", settings.map_err(|why| format!("{at}: {why}"))?);
+    Ok(())
 }
 
 /// Prints the findings for a file, and returns whether it is valid.

@@ -67,7 +67,7 @@ enum SnapshotCommand {
         /// NAME:PASSWORD of a user that the ACLs allow to read and modify znodes; may be repeated
         #[arg(long)]
         auth: Vec<String>,
-        /// Replace an ID in ACLs, as in `sasl:kafka digest:kafka:HASH`; `sasl:*` matches all; may
+        /// Replace an ID in ACLs, as in `sasl:kafka@REALM sasl:kafka`; `sasl:*` matches all; may
         /// be repeated
         #[arg(long, num_args = 2, value_names = ["FROM", "TO"])]
         map_acl: Vec<String>,

@@ -2,6 +2,7 @@
 //! including data, ACLs and stats. Ephemeral znodes are skipped.
 
 mod unwritable;
+pub(crate) mod zoo_cfg;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use std::collections::{HashMap, VecDeque};

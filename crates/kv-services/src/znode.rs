@@ -20,7 +20,7 @@ use synod_kv_coordination::txn::{change_if, put, single_key, written_at};
 use synod_kv_runtime::{HostView, MemberHandle};
 use synod_kv_state::{
     Acl, AuthId, Command, Compare, KeyPermission, KeyRange, KeyValue, NewZnode, Op, Outcome,
-    PublishedState, RangeRequest, StoreError, StoredAcl, Znode, ZnodeOp, ZnodeResponse, ZnodeStat,
+    PublishedState, RangeRequest, StoreError, StoredAcl, ZNODE_TTL_IN_USE, Znode, ZnodeOp, ZnodeResponse, ZnodeStat,
     ZnodeWrites, encode_ids, join_path, znode_acl_key, znode_children, znode_counts_key,
     znode_descendants, znode_ids_key, znode_key, znode_of_key, znode_range, znode_session_key,
     znode_stat,
@@ -243,6 +243,13 @@ pub async fn write(
     session: &Session,
     requests: Vec<Vec<ZnodeOp>>,
 ) -> Result<Vec<ZnodeResponse>> {
+    // A member would halt on a command that it does not know.
+    if requests.iter().flatten().any(ZnodeOp::has_ttl)
+        && TreeView::current(cell).pair(ZNODE_TTL_IN_USE.into())?.is_none()
+        && let Some(behind) = cell.handle().outdated_for_znode_ttl().await.first()
+    {
+        return Err(Error::Precondition(format!("a time to live is not available yet: {behind}")));
+    }
     let needs = requests.iter().flatten().map(|op| match op {
         ZnodeOp::Create(NewZnode { path, .. })
         | ZnodeOp::Delete { path, .. }

@@ -486,6 +486,13 @@ impl Shared {
     }
 }
 
+impl Monitor {
+    /// Loads the configuration and the rules, as [`Monitor::start`] does first.
+    pub fn check(settings: &Settings) -> Result<(), String> {
+        rules::load(settings, &read_config(settings)?).map(drop)
+    }
+}
+
 impl SeriesSource for Monitor {
     fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
         self.select_stored(matchers, from, to)

@@ -83,18 +83,7 @@ pub fn start(settings: &Settings, handle: &MemberHandle) -> Outcome<Option<Monit
     if !settings.monitor {
         return Ok(None);
     }
-    let mut own = MonitorSettings::in_dir(&settings.data_dir.join("series"));
-    own.limits.retention = settings.monitor_retention_s as i64 * 1_000;
-    own.limits.retention_bytes = settings.monitor_retention_bytes;
-    own.reserve = settings.monitor_reserve_bytes;
-    own.limits.out_of_order = settings.monitor_out_of_order_s as i64 * 1_000;
-    own.limits.block_range = settings.monitor_block_s as i64 * 1_000;
-    own.limits.pack_after = settings.monitor_pack_after_s as i64 * 1_000;
-    own.limits.series = settings.monitor_series;
-    own.sync_interval = Duration::from_millis(settings.monitor_sync_ms);
-    let config = &settings.monitor_config;
-    own.config = (!config.as_os_str().is_empty()).then(|| config.clone());
-    own.rules = rules(settings)?;
+    let own = monitor_settings(settings)?;
     let interval = Duration::from_millis(settings.monitor_scrape_ms);
     let (looks, registered, others) = (handle.clone(), handle.clone(), handle.clone());
     let data = settings.data_dir.clone();
@@ -107,6 +96,27 @@ pub fn start(settings: &Settings, handle: &MemberHandle) -> Outcome<Option<Monit
         disk: Arc::new(move || synod_kv_runtime::machine::disk(&data)),
     };
     Monitor::start(own, environment).map(Some).map_err(|e| e.to_string())
+}
+
+/// Fails if the monitor's configuration or rules would keep the node from starting.
+pub(crate) fn check(settings: &Settings) -> Outcome {
+    if settings.monitor { Monitor::check(&monitor_settings(settings)?) } else { Ok(()) }
+}
+
+fn monitor_settings(settings: &Settings) -> Outcome<MonitorSettings> {
+    let mut own = MonitorSettings::in_dir(&settings.data_dir.join("series"));
+    own.limits.retention = settings.monitor_retention_s as i64 * 1_000;
+    own.limits.retention_bytes = settings.monitor_retention_bytes;
+    own.reserve = settings.monitor_reserve_bytes;
+    own.limits.out_of_order = settings.monitor_out_of_order_s as i64 * 1_000;
+    own.limits.block_range = settings.monitor_block_s as i64 * 1_000;
+    own.limits.pack_after = settings.monitor_pack_after_s as i64 * 1_000;
+    own.limits.series = settings.monitor_series;
+    own.sync_interval = Duration::from_millis(settings.monitor_sync_ms);
+    let config = &settings.monitor_config;
+    own.config = (!config.as_os_str().is_empty()).then(|| config.clone());
+    own.rules = rules(settings)?;
+    Ok(own)
 }
 
 /// Returns the scrape job for members. It presents this node's server certificate, trusts the

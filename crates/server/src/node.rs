@@ -4,8 +4,9 @@ use crate::console_actions::ConsoleActions;
 use crate::job_api::status::{self, JobScanner};
 use crate::security::guard::guard;
 use crate::settings::{LogFormat, ServerArgs, Settings};
+use crate::config::{env_vars, origins, preflight};
 use crate::{
-    Outcome, cell_listeners, config::env_vars, consul, job_agent, listeners, monitor, object_store,
+    Outcome, cell_listeners, consul, job_agent, listeners, monitor, object_store,
     sd_notify, security::certificates, timeline, zookeeper,
 };
 use std::collections::BTreeSet;
@@ -37,8 +38,13 @@ const TOKEN_RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Runs `synod server`. `known` lists the variables that Synod's commands read.
 pub fn run(args: &ServerArgs, known: &BTreeSet<String>) -> Outcome {
+    start(args, known).map_err(|error| origins::annotate(error, args.config.as_deref()))
+}
+
+fn start(args: &ServerArgs, known: &BTreeSet<String>) -> Outcome {
     let settings = args.resolve()?;
     if args.print_config {
+        preflight::check(&settings)?;
         print!("{}", toml::to_string(&settings).map_err(|e| e.to_string())?);
         return Ok(());
     }
@@ -274,7 +280,7 @@ async fn start_apis(
         job_agent::route(&mut router, &settings.data_dir);
     }
     let zookeeper_listeners = settings.listen_zookeeper()?;
-    let zookeeper = zookeeper::open(&zookeeper_listeners, keyspace, clients).await?;
+    let zookeeper = zookeeper::open(settings, &zookeeper_listeners, keyspace, clients).await?;
     zookeeper::route(&mut router, keyspace);
     let consul_listeners = settings.listen_consul()?;
     let everywhere = [listening, &zookeeper_listeners, &consul_listeners].concat();

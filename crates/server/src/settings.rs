@@ -7,12 +7,14 @@ pub use crate::config::url_lists::{parse_initial_cluster, resolve_urls, split_li
 pub use crate::setting_value::{AuthToken, List, LogFormat, Parsed, SettingValue};
 use crate::{Outcome, config::toml_file, security::certificates};
 use clap::Args;
+use clap::builder::BoolishValueParser;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use synod_api_etcd::EtcdConfig;
+use synod_api_zookeeper::Limits as ZooKeeperLimits;
 use synod_consensus::{Limits, Protocol};
 use synod_jobs::MachineSettings;
 use synod_kv_replica::CellLimits;
@@ -27,7 +29,7 @@ pub struct ServerArgs {
     /// TOML configuration file; accepts any of the settings below
     #[arg(long, env = "SYNOD_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Print the effective configuration as TOML and exit
+    /// Validate the configuration and the files that it names, print it as TOML, and exit
     #[arg(long)]
     pub print_config: bool,
     /// Exit when the parent process exits
@@ -66,6 +68,9 @@ macro_rules! settings {
         }
 
         impl PartialSettings {
+            /// The variable of each setting.
+            pub(crate) const VARIABLES: &'static [&'static str] = &[$($env),*];
+
             /// Resolves each setting from `self`, then `below`, then its default.
             pub fn over(self, below: PartialSettings) -> Settings {
                 let default = Settings::default();
@@ -92,6 +97,16 @@ settings! {
     listen_s3_urls: String = String::new(), "SYNOD_LISTEN_S3_URLS", "URLS";
     /// Comma-separated URLs to listen on for ZooKeeper clients; use https:// for TLS [default: none]
     listen_zookeeper_urls: String = String::new(), "SYNOD_LISTEN_ZOOKEEPER_URLS", "URLS";
+    /// JAAS file whose section `Server` lists the users and passwords of ZooKeeper's SASL (DIGEST-MD5) [default: none]
+    zookeeper_jaas_file: PathBuf = PathBuf::new(), "SYNOD_ZOOKEEPER_JAAS_FILE", "FILE";
+    /// Disconnect ZooKeeper clients that do not log in with SASL [default: false]
+    zookeeper_require_sasl: bool = false, "SYNOD_ZOOKEEPER_REQUIRE_SASL", "BOOL";
+    /// Shortest timeout of a ZooKeeper session [default: 4000]
+    zookeeper_min_session_ms: u32 = ZooKeeperLimits::default().timeout_ms.0, "SYNOD_ZOOKEEPER_MIN_SESSION_MS", "MS";
+    /// Longest timeout of a ZooKeeper session [default: 40000]
+    zookeeper_max_session_ms: u32 = ZooKeeperLimits::default().timeout_ms.1, "SYNOD_ZOOKEEPER_MAX_SESSION_MS", "MS";
+    /// Maximum size of a ZooKeeper request, like jute.maxbuffer; to raise it, raise max-request-bytes too [default: 1048576]
+    zookeeper_max_request_bytes: usize = ZooKeeperLimits::default().message_bytes, "SYNOD_ZOOKEEPER_MAX_REQUEST_BYTES", "BYTES";
     /// Comma-separated URLs to listen on for Consul clients; use https:// for TLS [default: none]
     listen_consul_urls: String = String::new(), "SYNOD_LISTEN_CONSUL_URLS", "URLS";
     /// S3 URL to advertise to other nodes [default: the first http:// listen URL, or else the first listen URL]
@@ -269,10 +284,14 @@ impl fmt::Debug for Settings {
     }
 }
 
-/// Lets a boolean flag omit its value: `--rebuild` means `--rebuild true`.
+/// Lets a boolean flag omit its value: `--rebuild` means `--rebuild true`. Also accepts `TRUE`,
+/// `yes`, `on` and `1`, and their opposites.
 pub fn allow_bare_bool(arg: clap::Arg) -> clap::Arg {
     let switch = arg.get_value_names().is_some_and(|names| names[0] == "BOOL");
-    if switch { arg.num_args(0..=1).default_missing_value("true") } else { arg }
+    if !switch {
+        return arg;
+    }
+    arg.num_args(0..=1).default_missing_value("true").value_parser(BoolishValueParser::new())
 }
 
 impl ServerArgs {
@@ -389,6 +408,7 @@ impl Settings {
         if self.jobs && !self.cluster_file.as_os_str().is_empty() {
             return Err(crate::job_agent::cluster_file_error(&self.cluster_file));
         }
+        crate::zookeeper::limits(self)?;
         MachineSettings::parse(&self.job_offer, &self.job_attributes)?;
         if self.self_signed_cert_validity == 0 {
             return Err("self-signed-cert-validity must be at least 1".into());
@@ -414,6 +434,11 @@ impl Settings {
     /// Returns the host configuration.
     pub fn host_config(&self) -> Outcome<MemberConfig> {
         crate::config::bootstrap::check(self)?;
+        self.member_config()
+    }
+
+    /// Like [`Settings::host_config`], without a look at the data directory.
+    pub(crate) fn member_config(&self) -> Outcome<MemberConfig> {
         let consensus = Limits {
             heartbeat_ms: self.heartbeat_ms,
             election_ms: self.election_ms,

@@ -1,10 +1,12 @@
 //! A node's ZooKeeper listener, and the page that shows the znode tree.
 
 use crate::Outcome;
+use crate::security::sealing::read_private;
+use crate::settings::Settings;
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 use std::sync::Arc;
-use synod_api_zookeeper::{ClientProblem, Limits, Server};
+use synod_api_zookeeper::{ClientProblem, Limits, SaslConfig, SaslUsers, Server};
 use synod_diagnose::ZooKeeperSignals;
 use synod_http::{
     Body, Caller, ListenConfig, Request, RequiredAccess, Router, ServerStats, is_read_only, respond,
@@ -18,8 +20,41 @@ use synod_kv_state::{AclEntry, perms};
 const CHILDREN_MAX: usize = 500;
 const DATA_MAX: usize = 16 << 10;
 
+/// The shortest session timeout that a lease can represent.
+const SESSION_MS_MIN: u32 = 1_000;
+
+/// Returns the limits that the settings choose.
+pub(crate) fn limits(settings: &Settings) -> Outcome<Limits> {
+    let timeout_ms = (settings.zookeeper_min_session_ms, settings.zookeeper_max_session_ms);
+    if !(SESSION_MS_MIN..=timeout_ms.1).contains(&timeout_ms.0) || timeout_ms.1 > i32::MAX as u32 {
+        return Err(format!(
+            "zookeeper-min-session-ms must be from {SESSION_MS_MIN} to zookeeper-max-session-ms, \
+             which must be below 2^31"
+        ));
+    }
+    let (message_bytes, default) = (settings.zookeeper_max_request_bytes, Limits::default());
+    if !(1_024..=default.message_bytes.max(settings.max_request_bytes)).contains(&message_bytes) {
+        return Err("zookeeper-max-request-bytes must be from 1024 to max-request-bytes".into());
+    }
+    Ok(Limits { message_bytes, timeout_ms, ..default })
+}
+
+/// Reads the users of SASL.
+pub(crate) fn sasl(settings: &Settings) -> Outcome<SaslConfig> {
+    let (file, is_required) = (&settings.zookeeper_jaas_file, settings.zookeeper_require_sasl);
+    if file.as_os_str().is_empty() {
+        if is_required {
+            return Err("zookeeper-require-sasl needs zookeeper-jaas-file".into());
+        }
+        return Ok(SaslConfig::default());
+    }
+    let users = read_private(file).and_then(|text| SaslUsers::from_jaas(&text));
+    Ok(SaslConfig { users: users.map_err(|e| format!("zookeeper-jaas-file: {e}"))?, is_required })
+}
+
 /// Starts the ZooKeeper server, if any addresses are configured.
 pub async fn open(
+    settings: &Settings,
     listening: &[ListenConfig],
     keyspace: &Keyspace,
     clients: &Arc<ServerStats>,
@@ -27,8 +62,8 @@ pub async fn open(
     if listening.is_empty() {
         return Ok(None);
     }
-    let opened =
-        Server::open(keyspace.clone(), listening, clients.clone(), Limits::default()).await;
+    let (limits, sasl) = (limits(settings)?, sasl(settings)?);
+    let opened = Server::open(keyspace.clone(), listening, clients.clone(), limits, sasl).await;
     opened.map(|server| Some(Arc::new(server))).map_err(|e| e.to_string())
 }
 

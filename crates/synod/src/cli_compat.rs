@@ -106,10 +106,19 @@ pub fn with_tip(mut error: clap::Error) -> clap::Error {
         true => Some("a program and its arguments come last, behind --command"),
         false => TIPS.into_iter().find(is_meant).map(|(_, tip)| tip),
     };
-    if let Some(tip) = tip {
+    if let Some(tip) = tip.map(str::to_owned).or_else(|| variable_tip(&error)) {
         error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     error
+}
+
+/// Names the variable that holds an invalid value. The parser would name only its flag.
+fn variable_tip(error: &clap::Error) -> Option<String> {
+    let value = error.get(ContextKind::InvalidValue)?.to_string();
+    let argument = error.get(ContextKind::InvalidArg)?.to_string();
+    let flag = argument.strip_prefix("--")?.split([' ', '[', '=']).next()?;
+    let variable = format!("SYNOD_{}", flag.to_ascii_uppercase().replace('-', "_"));
+    (std::env::var(&variable).ok()? == value).then(|| format!("this is the value of {variable}"))
 }

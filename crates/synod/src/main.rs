@@ -74,7 +74,7 @@ enum Command {
     ClusterFile(ClusterFileArgs),
     /// Issue a user certificate for a cluster that has a cluster file
     Certificate(certificate::CertificateCommand),
-    /// Validate a prometheus.yml offline
+    /// Validate a prometheus.yml, or translate a zoo.cfg
     Config(config::ConfigArgs),
     /// Deploy a service, or update it without dropping requests
     #[command(mut_args(job::service_help))]

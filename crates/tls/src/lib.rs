@@ -22,6 +22,7 @@ mod pem;
 mod provider;
 mod serial;
 mod stream;
+mod subject;
 mod verify;
 
 pub use ca::{CertPair, ClusterCa, MEMBER_COMMON_NAME, self_signed};

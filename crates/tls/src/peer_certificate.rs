@@ -27,6 +27,8 @@ pub(crate) enum CertRejection {
 pub struct PeerCertificate {
     /// The leaf certificate's common name, which is the user name for etcd clients.
     pub name: Option<Arc<str>>,
+    /// The leaf certificate's subject, which is the identity for ZooKeeper's ACLs.
+    pub subject: Option<Arc<str>>,
     /// The leaf certificate's issue time or, if unknown, the start of its validity, in Unix
     /// milliseconds.
     pub issued_ms: u64,
@@ -49,10 +51,11 @@ impl PeerCertificate {
             let valid_from = leaf.validity().not_before.timestamp().max(0) as u64 * 1_000;
             crate::serial::issued_ms(leaf.raw_serial()).unwrap_or(valid_from)
         });
+        let subject = leaf.as_ref().map(|leaf| crate::subject::rfc2253(leaf.subject()).into());
         let name = leaf
             .and_then(|leaf| Some(leaf.subject().iter_common_name().next()?.as_str().ok()?.into()));
         let serials = chain.iter().filter_map(parse_x509).map(|c| serial(c.raw_serial()));
-        PeerCertificate { name, issued_ms, serials: serials.collect() }
+        PeerCertificate { name, subject, issued_ms, serials: serials.collect() }
     }
 
     /// Reads the chain in a PEM file, without verifying it.

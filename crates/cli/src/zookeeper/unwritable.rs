@@ -19,8 +19,8 @@ impl AclMap {
             let rule = (parse_id(from)?, parse_id(to)?);
             if !is_supported(&rule.1) {
                 return Err(format!(
-                    "--map-acl: {to:?} is none of digest:NAME:HASH, ip:ADDRESS[/BITS] and \
-                     world:anyone"
+                    "--map-acl: {to:?} is none of digest:NAME:HASH, sasl:NAME, x509:SUBJECT, \
+                     ip:ADDRESS[/BITS] and world:anyone"
                 ));
             }
             rules.push(rule);
@@ -59,6 +59,9 @@ fn is_supported(to: &AuthId) -> bool {
     match &to.scheme[..] {
         b"digest" => to.id.splitn(2, |byte| *byte == b':').nth(1).is_some_and(|h| !h.is_empty()),
         b"ip" => is_network(&to.id),
+        // A name with a realm is a Kerberos principal.
+        b"sasl" => !to.id.is_empty() && !to.id.contains(&b'@'),
+        b"x509" => to.id.contains(&b'='),
         _ => *to == AuthId::ANYONE,
     }
 }
@@ -80,7 +83,7 @@ pub fn warnings(path: &[u8], data_bytes: usize, acl: &Acl) -> Vec<String> {
     if data_bytes > most {
         lines.push(format!(
             "{shown:?}: it has {data_bytes} bytes, and a client can write at most {most}: split or \
-             shrink its data"
+             shrink its data, or raise zookeeper-max-request-bytes"
         ));
     }
     lines
@@ -103,15 +106,16 @@ mod tests {
 
     #[test]
     fn warns_about_acls_that_no_client_can_satisfy() {
-        let kafka = acl(&[(perms::ALL, "sasl:kafka"), (perms::READ, "world:anyone")]);
+        let kafka = acl(&[(perms::ALL, "sasl:kafka@SHOP"), (perms::READ, "world:anyone")]);
         let lines = warnings(b"/brokers", 0, &kafka);
         assert_eq!(lines.len(), 1);
         assert!(lines[0].contains("/brokers") && lines[0].contains("sasl:kafka"), "{lines:?}");
-        assert_eq!(warnings(b"/a", 0, &acl(&[(perms::WRITE, "x509:CN=a")])).len(), 1);
+        assert_eq!(warnings(b"/a", 0, &acl(&[(perms::WRITE, "custom:a")])).len(), 1);
         for usable in [
             Acl::default(),
             acl(&[(perms::ALL, "digest:ann:hash="), (perms::READ, "ip:10.0.0.0/8")]),
-            acl(&[(perms::READ, "sasl:kafka"), (perms::READ, "world:anyone")]),
+            acl(&[(perms::ALL, "sasl:kafka"), (perms::ALL, "x509:CN=a")]),
+            acl(&[(perms::READ, "sasl:kafka@SHOP"), (perms::READ, "world:anyone")]),
         ] {
             assert!(warnings(b"/a", 0, &usable).is_empty(), "{usable:?}");
         }
@@ -132,7 +136,7 @@ mod tests {
         assert_eq!(rules.apply(before), after);
         let open = map("x509:CN=a world:anyone").expect("valid");
         assert_eq!(open.apply(acl(&[(perms::ALL, "x509:CN=a")])), Acl::default());
-        for bad in ["sasl:a", "a world:anyone", "sasl:a sasl:b", "sasl:a digest:a", "sasl:a ip:x"] {
+        for bad in ["sasl:a", "a world:anyone", "sasl:a custom:b", "sasl:a digest:a", "sasl:a ip:x"] {
             assert!(map(bad).is_err(), "{bad}");
         }
     }

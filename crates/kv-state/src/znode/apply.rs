@@ -206,6 +206,13 @@ impl<S: Store> DryRun<'_, S> {
         if is_container {
             self.put(znode_container_key(&path), Bytes::new(), 0)?;
         }
+        if let ZnodeMode::Ttl(ms) = mode {
+            self.put(znode_container_key(&path), ms.to_be_bytes().to_vec().into(), 0)?;
+            let in_use = Bytes::from_static(ZNODE_TTL_IN_USE.as_bytes());
+            if self.get(&in_use)?.is_none() {
+                self.put(in_use, Bytes::new(), 0)?;
+            }
+        }
         if !acl.0.is_empty() {
             let stored = StoredAcl { version: 0, acl: acl.clone() };
             self.put(znode_acl_key(&path), stored.encode(), lease)?;
@@ -235,8 +242,15 @@ impl<S: Store> DryRun<'_, S> {
     }
 
     fn delete_container(&mut self, path: &[u8]) -> DryRunResult {
-        let is_container = self.get(&znode_container_key(path))?.is_some();
-        if !is_container || self.counts(path)?.created == 0 {
+        let is_due = match self.get(&znode_container_key(path))? {
+            None => false,
+            Some(marker) if marker.value.is_empty() => self.counts(path)?.created > 0,
+            Some(marker) => {
+                let (node, counts) = (self.node(path)?, self.get(&znode_counts_key(path))?);
+                is_expired(&marker, &node, counts.as_ref(), self.at_ms)
+            }
+        };
+        if !is_due {
             return Err(ZnodeError::NotEmptiedContainer.into());
         }
         self.remove(path, -1)

@@ -4,7 +4,8 @@
 //! |---|---|
 //! | `synod/znode/n/PARENT\0NAME` | timestamps and data; attached to the session's lease if ephemeral |
 //! | `synod/znode/c/PATH` | the numbers of children ever created and currently present |
-//! | `synod/znode/t/PATH` | empty: marks the znode as a container |
+//! | `synod/znode/t/PATH` | marks the znode as a container if empty, and otherwise holds its time to live |
+//! | `synod/znode/x` | empty: a znode has had a time to live, so all members support that |
 //! | `synod/znode/s/ID` | a session, attached to its own lease |
 //!
 //! **Invariants**
@@ -24,6 +25,8 @@ const NODES: &[u8] = b"synod/znode/n/";
 const CHILDREN: &[u8] = b"synod/znode/c/";
 const CONTAINERS: &[u8] = b"synod/znode/t/";
 const SESSIONS: &[u8] = b"synod/znode/s/";
+/// The key that exists once a znode has had a time to live.
+pub const ZNODE_TTL_IN_USE: &str = "synod/znode/x";
 /// Maximum length of a path, in bytes.
 pub const ZNODE_PATH_MAX: usize = 16_000;
 /// The path of the tree's root.
@@ -64,6 +67,8 @@ pub enum ZnodeMode {
     Ephemeral,
     /// Deleted once its last child is gone.
     Container,
+    /// Deleted once it has no children and its data has not changed for so many milliseconds.
+    Ttl(u64),
 }
 
 /// A znode to create.
@@ -118,11 +123,18 @@ pub enum ZnodeOp {
         /// The expected ACL version.
         version: i32,
     },
-    /// Deletes a container whose last child is gone.
+    /// Deletes a container whose last child is gone, or a znode whose time to live is over.
     DeleteContainer {
         /// The container's path.
         path: Bytes,
     },
+}
+
+impl ZnodeOp {
+    /// Returns whether this creates a znode with a time to live, which older members cannot decode.
+    pub fn has_ttl(&self) -> bool {
+        matches!(self, ZnodeOp::Create(NewZnode { mode: ZnodeMode::Ttl(_), .. }))
+    }
 }
 
 /// The result of a successful operation.
@@ -151,7 +163,7 @@ pub enum ZnodeError {
     NodeExists,
     /// The znode has children.
     NotEmpty,
-    /// The znode is not a container, or has never had children.
+    /// The znode is no emptied container, and its time to live is not over.
     NotEmptiedContainer,
     /// The root cannot be deleted.
     Root,
@@ -373,8 +385,18 @@ pub fn znode_stat(
 }
 
 /// Returns whether child counters show that a znode once had children and now has none.
-pub fn is_emptied(counts: &KeyValue) -> bool {
+fn is_emptied(counts: &KeyValue) -> bool {
     ChildCounts::decode(&counts.value).is_some_and(|known| known.created > 0 && known.present == 0)
+}
+
+/// Returns whether a znode with a marker (see [`znode_container_key`]) is due for deletion at this
+/// wall time.
+pub fn is_expired(marker: &KeyValue, node: &KeyValue, counts: Option<&KeyValue>, now_ms: u64) -> bool {
+    let Some(ttl_ms) = marker.value.first_chunk().map(|ms| u64::from_be_bytes(*ms)) else {
+        return counts.is_some_and(is_emptied);
+    };
+    let stat = znode_stat(node, counts, None);
+    stat.children == 0 && now_ms.saturating_sub(stat.mtime as u64) > ttl_ms
 }
 
 /// ZooKeeper's versions begin at 0.
@@ -386,6 +408,7 @@ const EPHEMERAL: u8 = 1;
 const SEQUENTIAL: u8 = 2;
 const AS_CONTAINER: u8 = 4;
 const HAS_ACL: u8 = 8;
+const HAS_TTL: u8 = 16;
 
 pub(crate) fn put_writes(out: &mut Vec<u8>, writes: &ZnodeWrites) {
     for number in [writes.session as u64, writes.session_revision as u64, writes.at_ms] {
@@ -405,6 +428,7 @@ fn put_op(out: &mut Vec<u8>, op: &ZnodeOp) {
                 ZnodeMode::Persistent => 0,
                 ZnodeMode::Ephemeral => EPHEMERAL,
                 ZnodeMode::Container => AS_CONTAINER,
+                ZnodeMode::Ttl(_) => HAS_TTL,
             };
             let marks = flag_if(*sequential, SEQUENTIAL) | flag_if(!acl.0.is_empty(), HAS_ACL);
             (1, path, Some(data), i32::from(mode | marks))
@@ -421,6 +445,9 @@ fn put_op(out: &mut Vec<u8>, op: &ZnodeOp) {
     if let Some(data) = data {
         out.push(u8::from(data.is_some()));
         put_bytes(out, data.as_deref().unwrap_or_default());
+    }
+    if let ZnodeOp::Create(NewZnode { mode: ZnodeMode::Ttl(ms), .. }) = op {
+        put_varint(out, *ms);
     }
     match op {
         ZnodeOp::Create(new) if !new.acl.0.is_empty() => put_acl(out, &new.acl),
@@ -454,12 +481,13 @@ fn read_op(r: &mut Reader, total: usize) -> Result<ZnodeOp, DecodeError> {
     Ok(match kind {
         1 => {
             let has = |flag: u8| version & i32::from(flag) != 0;
+            let (data, sequential) = (data(r)?, has(SEQUENTIAL));
             let mode = match (has(EPHEMERAL), has(AS_CONTAINER)) {
                 (true, _) => ZnodeMode::Ephemeral,
                 (_, true) => ZnodeMode::Container,
+                _ if has(HAS_TTL) => ZnodeMode::Ttl(r.varint("time to live")?),
                 _ => ZnodeMode::Persistent,
             };
-            let (data, sequential) = (data(r)?, has(SEQUENTIAL));
             let acl = if has(HAS_ACL) { acl::acl(r)? } else { Acl::default() };
             ZnodeOp::Create(NewZnode { path, data, mode, sequential, acl })
         }

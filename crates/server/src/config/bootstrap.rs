@@ -16,6 +16,19 @@ pub(crate) fn check(settings: &Settings) -> Outcome {
                     `synod snapshot restore` from etcd's file member/snap/db"
             .into());
     }
+    let dir = dir.to_string_lossy();
+    for (name, value) in [
+        ("name", settings.name.as_str()),
+        ("initial-cluster-token", &settings.initial_cluster_token),
+        ("data-dir", &dir),
+    ] {
+        if value.contains(" #") || value.contains("\t#") {
+            return Err(format!(
+                "{name} is {value:?}, with a comment in it: in a file of variables, a comment needs \
+                 a line of its own"
+            ));
+        }
+    }
     let joins = *settings.initial_cluster_state.value() == ClusterState::Existing;
     if joins && parse_initial_cluster(&settings.initial_cluster)?.len() == 1 {
         return Err(

@@ -215,19 +215,26 @@ fn issue_self_signed(s: &Settings) -> Outcome {
     Ok(())
 }
 
+/// Returns whether the node issues certificates for itself.
+pub(crate) fn creates_certificates(settings: &Settings) -> bool {
+    is_set(&settings.cluster_file) || settings.auto_tls || settings.peer_auto_tls
+}
+
+/// Returns whether the cluster file is missing, and this is the only node that needs it.
+pub(crate) fn creates_cluster_file(settings: &Settings) -> bool {
+    let is_alone = parse_initial_cluster(&settings.initial_cluster).is_ok_and(|all| all.len() == 1);
+    is_set(&settings.cluster_file) && !settings.cluster_file.exists() && is_alone
+}
+
 /// Issues this node's certificates and renews them while it runs. A single-node cluster also
 /// creates the cluster file.
 pub fn prepare(settings: &Settings) -> Outcome {
     let file = &settings.cluster_file;
-    let certify = match is_set(file) {
-        true => issue_from_ca,
-        false if settings.auto_tls || settings.peer_auto_tls => issue_self_signed,
-        false => return Ok(()),
-    };
-    if is_set(file)
-        && !file.exists()
-        && parse_initial_cluster(&settings.initial_cluster)?.len() == 1
-    {
+    if !creates_certificates(settings) {
+        return Ok(());
+    }
+    let certify = if is_set(file) { issue_from_ca } else { issue_self_signed };
+    if creates_cluster_file(settings) {
         write_new(file, &ClusterCa::generate()?, create_new())?;
         tracing::info!(file = %file.display(), "created the cluster file; keep a copy elsewhere");
     }

@@ -27,7 +27,7 @@ pub const LOST_KEY: &str = "lost-key";
 /// Minimum length of a line in a key file, in characters.
 const KEY_CHARS_MIN: usize = 32;
 
-fn read_private(path: &Path) -> Outcome<String> {
+pub(crate) fn read_private(path: &Path) -> Outcome<String> {
     let at = path.display();
     let failed = |e: std::io::Error| format!("cannot read {at}: {e}");
     if std::fs::metadata(path).map_err(failed)?.permissions().mode() & 0o007 != 0 {

@@ -13,7 +13,11 @@ const WITHIN_MS: &str = "60000";
 
 /// Starts three nodes with the ZooKeeper API, and returns their comma-separated addresses.
 fn start() -> (Cluster, String) {
-    let mut cluster = Cluster::prepare(3, &[]);
+    start_with(&[])
+}
+
+fn start_with(flags: &[&str]) -> (Cluster, String) {
+    let mut cluster = Cluster::prepare(3, flags);
     let at: Vec<String> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
     for (node, at) in cluster.nodes.iter_mut().zip(&at) {
         node.vars.push(("SYNOD_LISTEN_ZOOKEEPER_URLS", format!("http://{at}").into()));
@@ -178,6 +182,12 @@ fn moves_to_a_new_node(zookeeper: &str) {
     );
 }
 
+/// One file for both sides, as many installations have.
+const JAAS: &str = r#"
+Server { org.apache.zookeeper.server.auth.DigestLoginModule required user_kafka="secret" user_ann="other"; };
+Client { org.apache.zookeeper.server.auth.DigestLoginModule required username="kafka" password="secret"; };
+"#;
+
 /// Kafka's broker and its commands.
 struct Kafka {
     jars: String,
@@ -232,8 +242,11 @@ impl Kafka {
 }
 
 #[test]
-fn kafka_survives_rolling_node_crashes() {
-    let (mut cluster, zookeeper) = start();
+fn kafka_with_sasl_and_acls_survives_rolling_node_crashes() {
+    let mut jaas = tempfile::NamedTempFile::new().expect("a file");
+    jaas.write_all(JAAS.as_bytes()).expect("written");
+    let jaas_path = jaas.path().display().to_string();
+    let (mut cluster, zookeeper) = start_with(&["--zookeeper-jaas-file", &jaas_path]);
     let jars = peers().join("kafka/lib");
     require_peer(&jars);
     let dir = cluster.dir().join("kafka");
@@ -242,7 +255,7 @@ fn kafka_survives_rolling_node_crashes() {
     let settings = format!(
         "broker.id=1\nlisteners=PLAINTEXT://{at}\nzookeeper.connect={zookeeper}/kafka\n\
          log.dirs={}\noffsets.topic.replication.factor=1\noffsets.topic.num.partitions=3\n\
-         group.initial.rebalance.delay.ms=0\n",
+         group.initial.rebalance.delay.ms=0\nzookeeper.set.acl=true\n",
         dir.join("data").display()
     );
     let log = "log4j.rootLogger=WARN, out\nlog4j.appender.out=org.apache.log4j.ConsoleAppender\n\
@@ -252,11 +265,14 @@ fn kafka_survives_rolling_node_crashes() {
     std::fs::write(dir.join("log4j.properties"), log).expect("written");
     let kafka = Kafka { jars: format!("{}/*", jars.display()), dir: dir.clone(), at };
     let mut broker = kafka.java("kafka.Kafka");
+    broker.env("JAVA_TOOL_OPTIONS", format!("-Djava.security.auth.login.config={jaas_path}"));
     let printed = std::fs::File::create(dir.join("log")).expect("a file");
     broker.arg(dir.join("server.properties")).stdin(Stdio::null()).stdout(Stdio::null());
     let mut broker = Process(broker.stderr(printed).spawn().expect("java runs"));
     until("Kafka", || std::net::TcpStream::connect(&kafka.at).is_ok());
     kafka.carries("before");
+    let checked = python().arg(common("sasl.py")).arg(&zookeeper).output().expect("python runs");
+    assert!(checked.status.success(), "{}", text(&checked.stderr));
     let mut topics = (0..).map(|number| format!("without-{number}"));
     let kills = kill_in_turn(&mut cluster, || kafka.carries(&topics.next().unwrap_or_default()));
     println!("{kills} kills, and during each a new topic carried all its messages");

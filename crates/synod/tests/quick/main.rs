@@ -15,6 +15,7 @@ mod mutations;
 mod node;
 mod object_keys;
 mod old_data_formats;
+mod print_config;
 mod python;
 mod sealing;
 mod secure;

@@ -1,12 +1,14 @@
 //! Wire-level tests of the ZooKeeper protocol against a real node.
 
 use crate::common::http::http;
-use crate::common::zookeeper::{Client, Message, batch, create, get_data, set_data};
+use crate::common::zookeeper::{Client, Message, batch, create, four_letter, get_data, set_data};
 use crate::common::{Cluster, free_ports};
 use crate::node::Node;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use synod_testkit::wait_until;
+
+const RECONFIG: i32 = 16;
 
 /// Returns one request of each kind.
 pub fn requests() -> Vec<Vec<u8>> {
@@ -21,9 +23,16 @@ pub fn requests() -> Vec<Vec<u8>> {
         Message::request(4, 5).text("/a").text("data").int(0),
         Message::request(5, 12).text("/a").bytes(&[1]),
         watches,
+        create_with_ttl("/t", 1_000),
+        Message::request(6, 102).text("token"),
         Message::request(-2, 11),
     ];
     all.map(|message| message.0).into()
+}
+
+fn create_with_ttl(path: &str, ttl_ms: i64) -> Message {
+    let request = Message::request(1, 21).text(path).text("data");
+    request.int(1).int(31).text("world").text("anyone").int(5).long(ttl_ms)
 }
 
 fn node() -> (Cluster, String) {
@@ -41,7 +50,7 @@ fn watch_event_precedes_response_that_shows_the_change() {
     client.send(Message::request(2, 4).text("/a").bytes(&[1]));
     client.send(Message::request(3, 5).text("/a").text("new").int(0));
     client.send(create(4, "/a/n-", 3));
-    client.send(create(5, "/a/c", 5));
+    client.send(Message::request(5, RECONFIG));
     client.send(Message::request(-2, 11));
     let ((xid, made, error), mut answer) = client.reply();
     assert_eq!((xid, error, answer.text().as_str()), (1, 0, "/a"));
@@ -56,7 +65,7 @@ fn watch_event_precedes_response_that_shows_the_change() {
     assert_eq!(changed, set);
     let ((xid, _, error), mut answer) = client.reply();
     assert_eq!((xid, error, answer.text().as_str()), (4, 0, "/a/n-0000000000"));
-    // A TTL znode is rejected, but the request after it succeeds.
+    // An unsupported request is rejected, but the request after it succeeds.
     assert_eq!(
         [client.reply().0, client.reply().0].map(|(xid, _, e)| (xid, e)),
         [(5, -6), (-2, 0)]
@@ -100,7 +109,7 @@ fn http_api_shows_tree_and_client_problems() {
     let of_ann = Message::request(2, 1).text("/secret").text("data").int(1).int(31);
     client.send(create(1, "/a b", 1));
     client.send(of_ann.text("digest").text("ann:x").int(0));
-    client.send(create(3, "/with-a-time-to-live", 5));
+    client.send(Message::request(3, RECONFIG));
     assert_eq!([(); 3].map(|()| client.reply().0.2), [0, 0, -6]);
     assert_eq!(
         get("/synod/zookeeper").1["names"],
@@ -374,5 +383,52 @@ fn role_and_acl_denials_are_audited() {
         wait_until("the refusal is audited", || {
             node.log().lines().any(|line| parts.iter().all(|part| line.contains(*part)))
         });
+    }
+}
+
+#[test]
+fn a_znode_expires_after_its_ttl_unless_it_has_children() {
+    let (_node, at) = node();
+    let mut client = Client::with_timeout(&at, 0, &[0; 16], 40_000);
+    for (path, ttl_ms, error) in
+        [("/long", 3_600_000, 0), ("/parent", 500, 0), ("/short", 1, 0), ("/none", 0, -8)]
+    {
+        assert_eq!(client.call(create_with_ttl(path, ttl_ms)).0, error, "{path}");
+        if path == "/parent" {
+            assert_eq!(client.call(create(1, "/parent/child", 0)).0, 0);
+        }
+    }
+    wait_until("the znode expires", || client.call(get_data("/short")).0 == -101);
+    assert_eq!(["/long", "/parent"].map(|path| client.call(get_data(path)).0), [0, 0]);
+}
+
+#[test]
+fn limits_are_settings() {
+    let at = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let flags = format!(
+        "--listen-zookeeper-urls=http://{at} --zookeeper-max-session-ms=90000 \
+         --zookeeper-max-request-bytes=10485760 --max-request-bytes=11534336 --segment-bytes=46137344"
+    );
+    let _node = Cluster::with_settings(1, &flags.split(' ').collect::<Vec<_>>());
+    let mut client = Client::with_timeout(&at, 0, &[0; 16], 90_000);
+    assert!(four_letter(&at, "conf").expect("a response").contains("maxSessionTimeout=90000"));
+    let data = "x".repeat(10_000_000);
+    assert_eq!(client.call(create(1, "/large", 0)).0, 0);
+    assert_eq!(client.call(set_data("/large", &data)).0, 0);
+    let (error, mut answer) = client.call(get_data("/large"));
+    assert!(error == 0 && answer.text() == data, "{error}");
+}
+
+#[test]
+fn a_certificate_is_an_identity_for_acls() {
+    let node = secure_node();
+    node.admin("user grant-role guest app");
+    let (mut ann, mut guest) = (node.connect("ann"), node.connect("guest"));
+    assert_eq!(ann.call(create_private("/app")).0, 0);
+    let (error, mut acl) = ann.call(Message::request(1, 6).text("/app"));
+    assert_eq!((error, acl.int(), acl.int()), (0, 1, 31));
+    assert_eq!([acl.text(), acl.text()], ["x509", "CN=ann"]);
+    for request in [|| get_data("/app"), || set_data("/app", "new")] {
+        assert_eq!([node.connect("ann").call(request()).0, guest.call(request()).0], [0, NO_AUTH]);
     }
 }

@@ -1,0 +1,77 @@
+//! Adds to an error where the settings that it is about were written.
+
+use crate::settings::PartialSettings;
+use std::path::Path;
+
+/// The places that settings come from.
+struct Sources<'a> {
+    arguments: Vec<String>,
+    variable: &'a dyn Fn(&str) -> Option<String>,
+    /// The configuration file and its text.
+    file: Option<(&'a Path, String)>,
+}
+
+/// Appends the variable or line of each setting that `error` names, or whose file it names.
+pub(crate) fn annotate(error: String, file: Option<&Path>) -> String {
+    let arguments = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+    let file = file.and_then(|path| Some((path, std::fs::read_to_string(path).ok()?)));
+    Sources { arguments, variable: &|name| std::env::var(name).ok(), file }.annotate(error)
+}
+
+impl Sources<'_> {
+    fn annotate(&self, mut error: String) -> String {
+        let is_part = |c: char| c.is_alphanumeric() || "-_./".contains(c);
+        let words: Vec<String> = error.split(|c| !is_part(c)).map(str::to_owned).collect();
+        for variable in PartialSettings::VARIABLES {
+            let name = variable.trim_start_matches("SYNOD_").to_ascii_lowercase().replace('_', "-");
+            let Some((origin, value)) = self.origin(&name, variable) else { continue };
+            // A name of one word may be just a word of the sentence.
+            let candidates = if name.contains('-') { &words[..] } else { &words[..1] };
+            let is_file = name.ends_with("-file") || name.ends_with("-config");
+            if candidates.contains(&name) || is_file && words.contains(&value) {
+                error = format!("{error}\n  {name} is set {origin}");
+            }
+        }
+        error
+    }
+
+    /// Returns where a setting's value comes from, and the value, unless it is a flag or a default.
+    fn origin(&self, name: &str, variable: &str) -> Option<(String, String)> {
+        let flag = format!("--{name}");
+        let is_flag = |word: &String| word.split('=').next() == Some(flag.as_str());
+        if self.arguments.iter().any(is_flag) {
+            return None;
+        }
+        if let Some(value) = (self.variable)(variable) {
+            return Some((format!("by the variable {variable}"), value));
+        }
+        let (path, text) = self.file.as_ref()?;
+        (1..).zip(text.lines()).find_map(|(number, line)| {
+            let (_, value) = line.split_once('=').filter(|(key, _)| key.trim() == name)?;
+            let value = value.split(['"', '\'']).nth(1).unwrap_or_default().to_owned();
+            Some((format!("in {}, line {number}", path.display()), value))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_name_the_source_that_takes_effect() {
+        let text = "name = \"n\"\nelection-ms = 1\nheartbeat-ms = 1\nkey-file = \"/a/n.key\" # mine\n";
+        let sources = Sources {
+            arguments: vec!["--log-level=x".into()],
+            variable: &|name| ["SYNOD_HEARTBEAT_MS", "SYNOD_LOG_LEVEL"].contains(&name).then(String::new),
+            file: Some((Path::new("n.toml"), text.into())),
+        };
+        let added = |error: &str| sources.annotate(error.into())[error.len()..].to_owned();
+        assert_eq!(
+            added("election-ms (1) must exceed heartbeat-ms"),
+            "\n  heartbeat-ms is set by the variable SYNOD_HEARTBEAT_MS\n  election-ms is set in n.toml, line 2"
+        );
+        assert_eq!(added("cannot read /a/n.key: gone"), "\n  key-file is set in n.toml, line 4");
+        assert_eq!(added("log-level: the name is unknown"), "");
+    }
+}
