@@ -1,8 +1,7 @@
 //! Handles reads and watch requests.
 
 use crate::budget::{
-    CHILDREN, LARGE_RESPONSE_WAIT, LARGE_RESPONSES, Limit, RESTORED_WATCHES,
-    SMALL_RESPONSE_BYTES,
+    CHILDREN, LARGE_RESPONSE_WAIT, LARGE_RESPONSES, Limit, RESTORED_WATCHES, SMALL_RESPONSE_BYTES,
 };
 use crate::connection::{Connection, protocol_error, to_io_error};
 use crate::jute::JuteWrite;
@@ -104,7 +103,8 @@ impl Connection<'_> {
     /// Returns the bytes left for the current response after `used`.
     fn remaining_bytes(&self, used: usize) -> usize {
         let is_large = self.wire.large_response.is_some();
-        let max = if is_large { self.server.limits.response_bytes().max } else { SMALL_RESPONSE_BYTES };
+        let max =
+            if is_large { self.server.limits.response_bytes().max } else { SMALL_RESPONSE_BYTES };
         max.saturating_sub(used + FIXED_BYTES)
     }
 

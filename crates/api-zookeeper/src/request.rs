@@ -349,7 +349,9 @@ fn parse_write(
             // Outside a multi, only the opcode selects a container, not the flag.
             let is_container = opcode == CREATE_CONTAINER || in_multi && flags == 4;
             let (mode, sequential) = match flags {
-                5 | 6 if (1..=TTL_MS_MAX).contains(&ttl_ms) => (ZnodeMode::Ttl(ttl_ms as u64), flags == 6),
+                5 | 6 if (1..=TTL_MS_MAX).contains(&ttl_ms) => {
+                    (ZnodeMode::Ttl(ttl_ms as u64), flags == 6)
+                }
                 _ if opcode == CREATE_TTL => return Err(ParseError::Invalid(code::BAD_ARGUMENTS)),
                 0 | 2 | 4 if is_container => (ZnodeMode::Container, flags == 2),
                 0 | 2 | 4 => (ZnodeMode::Persistent, flags == 2),

@@ -33,9 +33,11 @@ impl SaslUsers {
             }
         }
         if users.is_empty() {
-            return Err("its section `Server` has no option user_NAME=\"PASSWORD\"; only DIGEST-MD5 \
+            return Err(
+                "its section `Server` has no option user_NAME=\"PASSWORD\"; only DIGEST-MD5 \
                         is supported, not Kerberos"
-                .into());
+                    .into(),
+            );
         }
         Ok(SaslUsers(users))
     }

@@ -40,7 +40,8 @@ impl LeaderJob for ContainerReaper {
             for batch in sweep.expired.chunks(BATCH_MAX) {
                 let clear = |path: &Bytes| vec![ZnodeOp::DeleteContainer { path: path.clone() }];
                 let requests = batch.iter().map(clear).collect();
-                let command = Command::Znodes(ZnodeWrites { requests, at_ms, ..ZnodeWrites::default() });
+                let command =
+                    Command::Znodes(ZnodeWrites { requests, at_ms, ..ZnodeWrites::default() });
                 let command = published.authorize_internal(command).encode();
                 let _ = cell.propose(WriteRequest::Command(command)).await;
             }

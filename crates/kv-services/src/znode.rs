@@ -20,10 +20,10 @@ use synod_kv_coordination::txn::{change_if, put, single_key, written_at};
 use synod_kv_runtime::{HostView, MemberHandle};
 use synod_kv_state::{
     Acl, AuthId, Command, Compare, KeyPermission, KeyRange, KeyValue, NewZnode, Op, Outcome,
-    PublishedState, RangeRequest, StoreError, StoredAcl, ZNODE_TTL_IN_USE, Znode, ZnodeOp, ZnodeResponse, ZnodeStat,
-    ZnodeWrites, encode_ids, join_path, znode_acl_key, znode_children, znode_counts_key,
-    znode_descendants, znode_ids_key, znode_key, znode_of_key, znode_range, znode_session_key,
-    znode_stat,
+    PublishedState, RangeRequest, StoreError, StoredAcl, ZNODE_TTL_IN_USE, Znode, ZnodeOp,
+    ZnodeResponse, ZnodeStat, ZnodeWrites, encode_ids, join_path, znode_acl_key, znode_children,
+    znode_counts_key, znode_descendants, znode_ids_key, znode_key, znode_of_key, znode_range,
+    znode_session_key, znode_stat,
 };
 
 /// The prefix of the placeholder keys on which users are granted permissions.

@@ -1,13 +1,13 @@
 //! A node's lifecycle: starting its member and APIs, and shutting down.
 
+use crate::config::{env_vars, origins, preflight};
 use crate::console_actions::ConsoleActions;
 use crate::job_api::status::{self, JobScanner};
 use crate::security::guard::guard;
 use crate::settings::{LogFormat, ServerArgs, Settings};
-use crate::config::{env_vars, origins, preflight};
 use crate::{
-    Outcome, cell_listeners, consul, job_agent, listeners, monitor, object_store,
-    sd_notify, security::certificates, timeline, zookeeper,
+    Outcome, cell_listeners, consul, job_agent, listeners, monitor, object_store, sd_notify,
+    security::certificates, timeline, zookeeper,
 };
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -67,7 +67,8 @@ mod tests {
         name.push(DnType::CommonName, "kafka 1");
         let mut params = CertificateParams::default();
         params.distinguished_name = name;
-        let issued = params.self_signed(&KeyPair::generate().expect("a key")).expect("it is signed");
+        let issued =
+            params.self_signed(&KeyPair::generate().expect("a key")).expect("it is signed");
         let (_, parsed) = X509Certificate::from_der(issued.der()).expect("valid DER");
         assert_eq!(rfc2253(parsed.subject()), r"CN=kafka 1,O=Shop\, Inc.\ ,2.5.4.5=#0c0137");
     }

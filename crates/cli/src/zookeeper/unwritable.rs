@@ -136,7 +136,8 @@ mod tests {
         assert_eq!(rules.apply(before), after);
         let open = map("x509:CN=a world:anyone").expect("valid");
         assert_eq!(open.apply(acl(&[(perms::ALL, "x509:CN=a")])), Acl::default());
-        for bad in ["sasl:a", "a world:anyone", "sasl:a custom:b", "sasl:a digest:a", "sasl:a ip:x"] {
+        for bad in ["sasl:a", "a world:anyone", "sasl:a custom:b", "sasl:a digest:a", "sasl:a ip:x"]
+        {
             assert!(map(bad).is_err(), "{bad}");
         }
     }

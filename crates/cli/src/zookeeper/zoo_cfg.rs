@@ -58,13 +58,16 @@ impl<'a> Property<'a> {
     fn number(&self) -> Result<u64, String> {
         let hex = self.value.strip_prefix("0x").map(|digits| u32::from_str_radix(digits, 16));
         let parsed = hex.unwrap_or_else(|| self.value.parse());
-        parsed.map(u64::from).map_err(|_| format!("line {}: {} is not a number", self.line, self.name))
+        parsed
+            .map(u64::from)
+            .map_err(|_| format!("line {}: {} is not a number", self.line, self.name))
     }
 
     fn member(&self) -> Result<Member<'a>, String> {
         let (peer, client) =
             self.value.split_once(';').map_or((self.value, None), |(p, c)| (p, Some(c.trim())));
-        let end = if peer.starts_with('[') { peer.find("]:").map(|at| at + 1) } else { peer.find(':') };
+        let end =
+            if peer.starts_with('[') { peer.find("]:").map(|at| at + 1) } else { peer.find(':') };
         let end = end.ok_or_else(|| format!("line {}: expected HOST:PORT:PORT", self.line))?;
         Ok(Member { host: &peer[..end], is_observer: peer.ends_with(":observer"), client })
     }
@@ -79,7 +82,9 @@ impl<'a> Property<'a> {
             "minSessionTimeout" => "zookeeper-min-session-ms",
             "maxSessionTimeout" => "zookeeper-max-session-ms",
             "jute.maxbuffer" => "zookeeper-max-request-bytes",
-            "maxClientCnxns" => "no effect: max-connections-per-address would limit all of Synod's APIs",
+            "maxClientCnxns" => {
+                "no effect: max-connections-per-address would limit all of Synod's APIs"
+            }
             "sessionRequireClientSASLAuth" | "enforce.auth.enabled" | "enforce.auth.schemes" => {
                 "zookeeper-require-sasl, if it requires SASL"
             }
@@ -140,7 +145,8 @@ fn addresses(all: &Properties<'_>, id: Option<&str>) -> Result<Translated, Strin
         let id = id.ok_or("there is no file myid in dataDir: name this server with --id")?;
         let own = voters.get(id).ok_or_else(|| format!("there is no voting server.{id}"))?;
         let url = |member: &Member<'_>| format!("http://{}:{PEER_PORT}", member.host);
-        let cluster: Vec<String> = voters.iter().map(|(id, m)| format!("n{id}={}", url(m))).collect();
+        let cluster: Vec<String> =
+            voters.iter().map(|(id, m)| format!("n{id}={}", url(m))).collect();
         settings.push(("name", format!("n{id}").into()));
         settings.push(("initial-cluster", cluster.join(",").into()));
         settings.push(("listen-peer-urls", url(own).into()));
@@ -153,7 +159,9 @@ fn addresses(all: &Properties<'_>, id: Option<&str>) -> Result<Translated, Strin
     let plain = value("clientPort").or(client).map(|port| ("http", "clientPortAddress", port));
     let secure = value("secureClientPort").map(|port| ("https", "secureClientPortAddress", port));
     let url = |(scheme, address, port): (&str, &str, &str)| match value(address).unwrap_or(host) {
-        host if host.contains(':') && !host.starts_with('[') => format!("{scheme}://[{host}]:{port}"),
+        host if host.contains(':') && !host.starts_with('[') => {
+            format!("{scheme}://[{host}]:{port}")
+        }
         host => format!("{scheme}://{host}:{port}"),
     };
     let urls: Vec<String> = plain.into_iter().chain(secure).map(url).collect();
@@ -166,7 +174,8 @@ fn addresses(all: &Properties<'_>, id: Option<&str>) -> Result<Translated, Strin
 
 fn limits(all: &Properties<'_>) -> Result<Translated, String> {
     // ZooKeeper takes -1 for the default.
-    let number = |name: &str| all.get(name).filter(|p| p.value != "-1").map(|p| p.number()).transpose();
+    let number =
+        |name: &str| all.get(name).filter(|p| p.value != "-1").map(|p| p.number()).transpose();
     let tick = number("tickTime")?.unwrap_or(TICK_MS);
     let min = number("minSessionTimeout")?.unwrap_or(SESSION_TICKS.0 * tick);
     let max = number("maxSessionTimeout")?.unwrap_or(SESSION_TICKS.1 * tick);

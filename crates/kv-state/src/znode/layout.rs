@@ -391,7 +391,12 @@ fn is_emptied(counts: &KeyValue) -> bool {
 
 /// Returns whether a znode with a marker (see [`znode_container_key`]) is due for deletion at this
 /// wall time.
-pub fn is_expired(marker: &KeyValue, node: &KeyValue, counts: Option<&KeyValue>, now_ms: u64) -> bool {
+pub fn is_expired(
+    marker: &KeyValue,
+    node: &KeyValue,
+    counts: Option<&KeyValue>,
+    now_ms: u64,
+) -> bool {
     let Some(ttl_ms) = marker.value.first_chunk().map(|ms| u64::from_be_bytes(*ms)) else {
         return counts.is_some_and(is_emptied);
     };

@@ -60,10 +60,13 @@ mod tests {
 
     #[test]
     fn errors_name_the_source_that_takes_effect() {
-        let text = "name = \"n\"\nelection-ms = 1\nheartbeat-ms = 1\nkey-file = \"/a/n.key\" # mine\n";
+        let text =
+            "name = \"n\"\nelection-ms = 1\nheartbeat-ms = 1\nkey-file = \"/a/n.key\" # mine\n";
         let sources = Sources {
             arguments: vec!["--log-level=x".into()],
-            variable: &|name| ["SYNOD_HEARTBEAT_MS", "SYNOD_LOG_LEVEL"].contains(&name).then(String::new),
+            variable: &|name| {
+                ["SYNOD_HEARTBEAT_MS", "SYNOD_LOG_LEVEL"].contains(&name).then(String::new)
+            },
             file: Some((Path::new("n.toml"), text.into())),
         };
         let added = |error: &str| sources.annotate(error.into())[error.len()..].to_owned();

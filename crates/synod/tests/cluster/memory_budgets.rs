@@ -107,9 +107,15 @@ fn each(count: usize, text: impl Fn(usize) -> String) -> String {
 fn memory_capped_node_enforces_the_limits_of_the_other_apis() {
     let cap = MemoryCap::new("other", 1 << 30);
     let dir = tempfile::tempdir().expect("a directory");
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/memory_budgets/limits.py");
+    let script =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/memory_budgets/limits.py");
     let mut python = Command::new("python3");
-    python.arg("-B").arg(script).arg(env!("CARGO_BIN_EXE_synod")).arg(&cap.0).current_dir(dir.path());
+    python
+        .arg("-B")
+        .arg(script)
+        .arg(env!("CARGO_BIN_EXE_synod"))
+        .arg(&cap.0)
+        .current_dir(dir.path());
     python.env("PORTS", each(8, |_| format!("{} ", free_ports(1)[0])));
     assert!(python.status().expect("Python runs").success());
 }

@@ -8,7 +8,11 @@ fn server(dir: &Path, variable: &str, flags: &[&str]) -> Result<(), String> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_synod"));
     command.args(["server", "--config", "n.toml"]).args(flags).current_dir(dir);
     let done = command.envs(variable.split_once('=')).output().expect("it runs");
-    if done.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&done.stderr).into_owned()) }
+    if done.status.success() {
+        Ok(())
+    } else {
+        Err(String::from_utf8_lossy(&done.stderr).into_owned())
+    }
 }
 
 #[test]

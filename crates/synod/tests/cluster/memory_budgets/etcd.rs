@@ -65,7 +65,10 @@ pub fn requests(node: &Cluster) {
         post(node, "/v3/kv/txn", "", format!(r#"{{"success":[{ops}]}}"#).as_bytes())
     };
     let depth = |levels: usize| {
-        run(node, vec![(0..levels).fold(put("deep", 1), |op, _| Request::RequestTxn(txn(vec![op])))])
+        run(
+            node,
+            vec![(0..levels).fold(put("deep", 1), |op, _| Request::RequestTxn(txn(vec![op])))],
+        )
     };
     let (large, much) = ("request is too large", "would read more than 64 MiB");
     let largest = REQUEST_BYTES - 1_024;
