@@ -1,6 +1,7 @@
 //! `synod deploy compose.yaml`: runs the services of a Compose file.
 
 mod images;
+mod logins;
 mod options;
 
 pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};

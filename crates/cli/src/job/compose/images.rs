@@ -46,7 +46,8 @@ pub(super) async fn pin(
                 Some(host) => {
                     note(&format!("pulling {name} from {host}"));
                     let progress = |size| note(&format!("{name}: copying {}", format_bytes(size)));
-                    match registry.pull(&name, &architectures, &progress).await {
+                    let login = super::logins::find(&host)?;
+                    match registry.pull(&name, &architectures, login, &progress).await {
                         Ok(pulled) => digest = Some(pulled),
                         Err(error) => failure = Some(format!("cannot pull it: {error}")),
                     }
