@@ -275,7 +275,8 @@ impl Files {
         at: &str,
         contents: impl Into<Bytes>,
     ) -> Result<(i64, bool), Error> {
-        let (contents, options) = (contents.into(), SetOptions { parents: true, ..SetOptions::default() });
+        let (contents, options) =
+            (contents.into(), SetOptions { parents: true, ..SetOptions::default() });
         match self.write(at, contents.clone(), options.clone(), true).await {
             Err(Error::Refused(status)) if status.message().contains(NOT_SEALED) => {
                 Ok((self.write(at, contents, options, false).await?, false))

@@ -40,7 +40,8 @@ impl Archive {
         header.set_uid(access.uid.into());
         header.set_gid(access.gid.into());
         header.set_mode(access.mode);
-        header.set_mtime(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+        header
+            .set_mtime(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
         let mut packer = Packer::new();
         // These owners are settings, and not an accident of the checkout.
         packer.fingerprint.update(format!("{}:{}", access.uid, access.gid).as_bytes());
@@ -110,7 +111,9 @@ impl Packer {
 fn check_size(archive: &[u8]) -> io::Result<()> {
     if archive.len() as u64 > CONTENT_BYTES_MAX {
         let max = CONTENT_BYTES_MAX >> 20;
-        return Err(io::Error::other(format!("it is larger than {max} MiB; put it into the image")));
+        return Err(io::Error::other(format!(
+            "it is larger than {max} MiB; put it into the image"
+        )));
     }
     Ok(())
 }

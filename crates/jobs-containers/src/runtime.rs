@@ -180,8 +180,11 @@ impl ContainerRuntime {
         let bundle = show(bundle.to_owned());
         let args = [self.program, "--root", &state, "--log", &log, "--log-format", "json"];
         // `--keep` preserves the cgroup, which tells whether the container ran out of memory.
-        let run =
-            if self.joins_cgroup() { ["run", "--keep"] } else { ["--cgroup-manager=disabled", "run"] };
+        let run = if self.joins_cgroup() {
+            ["run", "--keep"]
+        } else {
+            ["--cgroup-manager=disabled", "run"]
+        };
         let rest = ["--pid-file", &pid_file, "--bundle", &bundle, name];
         args.iter().chain(&run).chain(&rest).map(|word| (*word).to_owned()).collect()
     }
@@ -287,7 +290,8 @@ fn create_bundle(bundle: &Path, image: &Path) -> io::Result<()> {
 /// Returns the mounts of the name resolution files: the bundle's for an isolated container, and
 /// otherwise the machine's.
 fn name_files(task: &ContainerTask) -> Vec<RuntimeMount> {
-    let bind = |file: PathBuf, path: &str| RuntimeMount::bind(file.display().to_string(), path, true);
+    let bind =
+        |file: PathBuf, path: &str| RuntimeMount::bind(file.display().to_string(), path, true);
     if task.hostname.is_some() {
         let own = |name: &str| bind(task.bundle_dir.join(name), &format!("/etc/{name}"));
         network::ETC_FILES.map(own).into()

@@ -122,7 +122,8 @@ mod tests {
     #[test]
     fn a_name_keeps_its_address_when_others_come_and_go() {
         let dir = tempfile::tempdir().expect("a directory");
-        let table = NameTable::create(dir.path(), "web-0", &["web".into()], &[]).expect("the files");
+        let table =
+            NameTable::create(dir.path(), "web-0", &["web".into()], &[]).expect("the files");
         let first = table.updated(&services(&["db", "web"]));
         first.updated(&services(&["cache"])).save(dir.path()).expect("it is saved");
         let second = NameTable::load(dir.path()).expect("it is loaded");

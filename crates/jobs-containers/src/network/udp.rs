@@ -31,9 +31,14 @@ fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 /// Opens a port of the machine, and serves it on the current runtime.
-pub(super) fn publish(namespace: Arc<Namespace>, address: SocketAddr, target: u16) -> io::Result<()> {
+pub(super) fn publish(
+    namespace: Arc<Namespace>,
+    address: SocketAddr,
+    target: u16,
+) -> io::Result<()> {
     let outside = bind(address);
-    let outside = outside.map_err(|e| io::Error::other(format!("UDP port {}: {e}", address.port())))?;
+    let outside =
+        outside.map_err(|e| io::Error::other(format!("UDP port {}: {e}", address.port())))?;
     tokio::spawn(serve(namespace, Arc::new(outside), target));
     Ok(())
 }

@@ -83,18 +83,19 @@ impl Registry {
         let failed = |e: io::Error| format!("cannot read the saved image: {e}");
         tar::Archive::new(saved).unpack(scratch).map_err(failed)?;
         let listing = fs::read(scratch.join("manifest.json")).map_err(failed)?;
-        let images: Vec<SavedImage> = serde_json::from_slice(&listing).map_err(|e| failed(e.into()))?;
+        let images: Vec<SavedImage> =
+            serde_json::from_slice(&listing).map_err(|e| failed(e.into()))?;
         let image = images.first().ok_or("the saved archive has no image")?;
         let (name, tag) = copy_name(&self.parse_reference(name)?);
         let repository = Repository::new(self.buckets.account(), &name)?;
-        let config = upload_file(&repository, &scratch.join(&image.config), CONFIG_TYPE, on_blob).await?;
+        let config =
+            upload_file(&repository, &scratch.join(&image.config), CONFIG_TYPE, on_blob).await?;
         let mut layers = Vec::new();
         for layer in &image.layers {
             layers.push(upload_file(&repository, &scratch.join(layer), LAYER_TYPE, on_blob).await?);
         }
         let media_type = MEDIA_TYPES[1];
-        let manifest =
-            json!({ "schemaVersion": 2, "mediaType": media_type, "config": config, "layers": layers });
+        let manifest = json!({ "schemaVersion": 2, "mediaType": media_type, "config": config, "layers": layers });
         let text = manifest.to_string();
         let pushed = Digest::from_sha256(digest(&SHA256, text.as_bytes()).as_ref());
         repository.put_manifest(&tag, media_type, text.into()).await?;

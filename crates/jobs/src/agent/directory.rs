@@ -81,10 +81,7 @@ impl Directory {
 fn peers_of(updates: &mut Updates, isolation: &Isolation) -> Option<Peers> {
     let latest = updates.borrow_and_update();
     let (secret, all) = latest.as_ref()?;
-    Some(Peers {
-        secret: secret.clone(),
-        services: reachable(all, isolation),
-    })
+    Some(Peers { secret: secret.clone(), services: reachable(all, isolation) })
 }
 
 /// Polls the relay secret. It is in no key, so a watch cannot follow it.

@@ -86,7 +86,11 @@ mod tests {
         };
         let (db, web) = (on("shop", "db", &["back"]), on("shop", "web", &["back", "edge"]));
         let other = on("blog", "cache", &["back", "edge"]);
-        let job = |one: &Isolation| Job { is_service: true, isolation: Some(one.clone()), ..Job::default() };
+        let job = |one: &Isolation| Job {
+            is_service: true,
+            isolation: Some(one.clone()),
+            ..Job::default()
+        };
         let all = applications(&[&db, &web, &other].map(job), "secret", |_| Vec::new());
         let names = |of: &Isolation| reachable(&all, of).into_keys().collect::<Vec<_>>().join(" ");
         assert_eq!(names(&db), "db db.back web web.back");
@@ -123,7 +127,10 @@ mod tests {
         assert_ne!(key, NetworkSpec::derive_key("other", "id"));
         let healthy = Endpoint { address: "[::1]:3".into(), key };
         assert_eq!(all["shop/default"], Services::from([("db".into(), vec![healthy])]));
-        assert_eq!(all["blog/default"], Services::from([("db".into(), vec![]), ("web".into(), vec![])]));
+        assert_eq!(
+            all["blog/default"],
+            Services::from([("db".into(), vec![]), ("web".into(), vec![])])
+        );
         assert_eq!(all.len(), 2);
     }
 }

@@ -145,7 +145,8 @@ impl Isolation {
     /// Returns the settings of a one-off job that works like this service. It can call the same
     /// services and has the same files, but has no names, ports or volumes.
     pub fn for_one_off(&self) -> Isolation {
-        let unnamed = |one: &NetworkMembership| NetworkMembership { aliases: Vec::new(), ..one.clone() };
+        let unnamed =
+            |one: &NetworkMembership| NetworkMembership { aliases: Vec::new(), ..one.clone() };
         let mut container = self.container.clone();
         container.mounts.retain(|mount| !matches!(mount.source, MountSource::Volume(_)));
         Isolation {

@@ -118,7 +118,11 @@ fn scan_registry(
             if let Some(subject) = subject {
                 found.referrers.entry(subject).or_default().push(manifest.clone());
             }
-            found.links.entry(manifest).or_default().push((format!("{prefix}{name}"), pair.revision));
+            found
+                .links
+                .entry(manifest)
+                .or_default()
+                .push((format!("{prefix}{name}"), pair.revision));
             Ok(())
         })?;
     }
@@ -182,7 +186,8 @@ async fn collect_garbage(
 async fn delete_unchanged(ctx: &Arc<StoreContext>, key: &str, revision: i64) -> S3Result<bool> {
     let mut change = WriteBatch::default();
     change.conditions.push(written_at(keys::object(BUCKET, key), revision));
-    prepare(ctx, (BUCKET, key), ObjectWrite::Delete, &Preconditions::default(), &mut change).await?;
+    prepare(ctx, (BUCKET, key), ObjectWrite::Delete, &Preconditions::default(), &mut change)
+        .await?;
     Ok(!change.is_empty() && ctx.keys.commit(change).await?)
 }
 

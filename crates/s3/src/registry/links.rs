@@ -92,7 +92,10 @@ pub async fn remove(call: &mut S3Request, name: &str, digest: &Digest) -> S3Resu
 }
 
 /// Returns a manifest's media type and text, or `None` if there is no such manifest.
-async fn read(ctx: &Arc<StoreContext>, digest: &Digest) -> S3Result<Option<(String, bytes::Bytes)>> {
+async fn read(
+    ctx: &Arc<StoreContext>,
+    digest: &Digest,
+) -> S3Result<Option<(String, bytes::Bytes)>> {
     let key = blob_key(digest);
     let Some((head, _)) = find_object(ctx, BUCKET, &key).await? else { return Ok(None) };
     let media_type = head.headers.get(CONTENT_TYPE.as_str());
@@ -136,7 +139,8 @@ pub async fn contains(ctx: &Arc<StoreContext>, name: &str, digest: &Digest) -> S
 /// Serves the index of a repository's manifests that have this subject.
 pub async fn referrers(call: &S3Request, name: &str, subject: &Digest) -> S3Result<Response<Body>> {
     call.ctx.keys.barrier().await?;
-    let (wanted, last) = (call.query.get("artifactType"), call.query.get("last").unwrap_or_default());
+    let (wanted, last) =
+        (call.query.get("artifactType"), call.query.get("last").unwrap_or_default());
     let mut all = lists::children(&call.ctx, referrers_prefix(name, subject)).await?;
     all.retain(|hex| hex.as_str() > last);
     let mut manifests = Vec::new();
@@ -152,7 +156,8 @@ pub async fn referrers(call: &S3Request, name: &str, subject: &Digest) -> S3Resu
         set(headers, "oci-filters-applied", "artifactType");
     }
     if all.len() > PAGE_MAX {
-        let filter = wanted.map(|kind| format!("&artifactType={}", crate::api::query::encode(kind)));
+        let filter =
+            wanted.map(|kind| format!("&artifactType={}", crate::api::query::encode(kind)));
         let (path, last) = (call.head.uri.path(), &all[PAGE_MAX - 1]);
         let next = format!("<{path}?last={last}{}>; rel=\"next\"", filter.unwrap_or_default());
         set(headers, "link", &next);

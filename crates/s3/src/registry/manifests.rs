@@ -33,7 +33,9 @@ pub async fn get(
         return Err(S3Error::new(StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN", message));
     }
     let digest = resolve(&call.ctx, name, reference).await?;
-    if matches!(reference, Reference::Digest(_)) && !links::contains(&call.ctx, name, &digest).await? {
+    if matches!(reference, Reference::Digest(_))
+        && !links::contains(&call.ctx, name, &digest).await?
+    {
         return Err(no_manifest(name, &digest));
     }
     let response = blobs::get(call, &digest, with_body).await;

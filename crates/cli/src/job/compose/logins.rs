@@ -60,7 +60,8 @@ fn find_in(
     let encoded = entry("auths").and_then(|entry| entry["auth"].as_str()).unwrap_or_default();
     let pair = BASE64_STANDARD.decode(encoded).ok().and_then(|pair| String::from_utf8(pair).ok());
     let pair = pair.as_deref().and_then(|pair| pair.split_once(':'));
-    Ok(pair.map(|(name, password)| RegistryLogin { username: name.into(), password: password.into() }))
+    Ok(pair
+        .map(|(name, password)| RegistryLogin { username: name.into(), password: password.into() }))
 }
 
 fn ask_helper(helper: &str, server: &str) -> Outcome<Option<RegistryLogin>> {
@@ -77,7 +78,8 @@ fn ask_helper(helper: &str, server: &str) -> Outcome<Option<RegistryLogin>> {
     let answer: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     let pair = answer["Username"].as_str().zip(answer["Secret"].as_str());
     let pair = pair.filter(|(_, password)| !password.is_empty());
-    Ok(pair.map(|(name, password)| RegistryLogin { username: name.into(), password: password.into() }))
+    Ok(pair
+        .map(|(name, password)| RegistryLogin { username: name.into(), password: password.into() }))
 }
 
 #[cfg(test)]

@@ -7,8 +7,8 @@ use crate::client::transport::{connector, error_chain};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use http::header::{
-    ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderName, LOCATION, RETRY_AFTER, USER_AGENT,
-    WWW_AUTHENTICATE,
+    ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderName, LOCATION, RETRY_AFTER,
+    USER_AGENT, WWW_AUTHENTICATE,
 };
 use http::request::Builder;
 use http::{Method, Request, Response, Uri};
@@ -129,7 +129,9 @@ fn describe_status(status: u16) -> String {
     match status {
         401 | 403 => "the image does not exist, or needs a `docker login` with access to it".into(),
         404 => "the image does not exist".into(),
-        429 => "the registry's rate limit is reached; try again later, or use `docker login`".into(),
+        429 => {
+            "the registry's rate limit is reached; try again later, or use `docker login`".into()
+        }
         status => format!("the registry answered with status {status}"),
     }
 }
@@ -149,7 +151,13 @@ impl Source {
     pub fn new(host: &str, name: &str, login: Option<RegistryLogin>) -> Result<Source, String> {
         let plain = format!("http://{host}/");
         let origin = if is_loopback(&plain) { plain } else { format!("https://{host}/") };
-        Ok(Source { http: Http::new(None)?, origin, name: name.to_owned(), login, authorization: None })
+        Ok(Source {
+            http: Http::new(None)?,
+            origin,
+            name: name.to_owned(),
+            login,
+            authorization: None,
+        })
     }
 
     /// Returns a manifest's media type and text.
@@ -219,7 +227,9 @@ impl Source {
         }
         let body: Value = serde_json::from_slice(&read_small(response).await?).unwrap_or_default();
         let token = body["token"].as_str().or(body["access_token"].as_str());
-        token.map(|token| format!("Bearer {token}")).ok_or_else(|| "the registry issued no token".into())
+        token
+            .map(|token| format!("Bearer {token}"))
+            .ok_or_else(|| "the registry issued no token".into())
     }
 }
 
@@ -277,7 +287,11 @@ impl Repository {
         }
     }
 
-    pub(super) async fn put_blob(&self, blob: &Descriptor, content: Incoming) -> Result<(), String> {
+    pub(super) async fn put_blob(
+        &self,
+        blob: &Descriptor,
+        content: Incoming,
+    ) -> Result<(), String> {
         let request = self.request(Method::POST, &format!("blobs/uploads/?digest={}", blob.digest));
         let request = request.header(CONTENT_LENGTH, blob.size);
         created(self.http.send(request, Either::Right(content), BLOB_TIMEOUT).await?).await

@@ -57,7 +57,8 @@ async fn mock_registry() -> String {
     });
     let tokens = serve(|path, head| {
         // The login `ann:x`.
-        if head.contains("Basic YW5uOng=") && path.contains("team") && path.contains("service=mock") {
+        if head.contains("Basic YW5uOng=") && path.contains("team") && path.contains("service=mock")
+        {
             (200, String::new(), json!({ "token": "secret" }).to_string())
         } else {
             (403, String::new(), String::new())
