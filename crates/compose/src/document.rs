@@ -1,19 +1,28 @@
-//! Parses the YAML, substitutes variables and determines the project's name.
+//! Combines the files of a project into one document: substitutes variables, follows `extends` and
+//! `include`, and determines the project's name.
 
+use crate::canonical::Origin;
+use crate::findings::Section;
 use crate::interpolate::{Scope, TOTAL_BYTES_MAX, Variables};
+use crate::project::SERVICES_MAX;
 use crate::syntax::scalar;
-use crate::{Findings, Input, dotenv};
-use serde_json::Value;
-use std::collections::BTreeSet;
+use crate::yaml::{self, Layer};
+use crate::{Findings, Input, dotenv, merge};
+use serde_json::{Map, Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 /// Maximum size of a Compose file or an environment file, bytes.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
-/// Maximum number of YAML nodes, and bytes of their text, after aliases are expanded.
-const EXPANDED_NODES_MAX: usize = 250_000;
-const EXPANDED_BYTES_MAX: usize = 64 << 20;
+/// Maximum length of a chain of `extends` or of `include`.
+const DEPTH_MAX: usize = 16;
+/// Maximum number of files that a project includes or extends.
+const FILES_MAX: usize = 100;
 const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
+/// The sections that an included file contributes.
+const INCLUDED: [&str; 5] = ["services", "networks", "volumes", "secrets", "configs"];
 
-/// A Compose file after interpolation.
+/// A project's files after interpolation and merging.
 pub(crate) struct Document {
     pub name: String,
     pub root: Value,
@@ -22,9 +31,12 @@ pub(crate) struct Document {
     pub unset: BTreeSet<String>,
 }
 
-/// Returns `None`, with a refusal in `findings`, if the file cannot be read any further.
+/// Returns `None`, with a refusal in `findings`, if the files cannot be read any further.
 pub(crate) fn load(input: &Input<'_>, findings: &mut Findings) -> Option<Document> {
-    let mut root = findings.check(input.file_name, parse_yaml(input.text))?;
+    let mut layers = Vec::new();
+    for (name, text) in input.files {
+        layers.push(findings.check(name, yaml::parse(text))?);
+    }
     let (mut variables, mut unset) = (Variables::new(), BTreeSet::new());
     for (path, text) in input.env_files {
         findings.check(path, dotenv::parse(text, input.environment, &mut variables, &mut unset))?;
@@ -32,36 +44,170 @@ pub(crate) fn load(input: &Input<'_>, findings: &mut Findings) -> Option<Documen
     variables.extend(input.environment.clone());
 
     let mut scope = Scope { sets: &[&variables], unset: &mut unset };
-    let name = project_name(input, root.get("name"), &mut scope);
-    let name = findings.check("name", name)?;
+    let in_file = layers.iter().rev().find_map(|layer| layer.root.get("name"));
+    let name = findings.check("name", project_name(input, in_file, &mut scope))?;
     variables.insert(PROJECT_NAME.into(), name.clone());
 
-    let mut scope = Scope { sets: &[&variables], unset: &mut unset };
-    let mut total = 0;
-    interpolate_all("", &mut root, &mut scope, &mut total, findings);
+    let mut loader = Loader { input, findings, unset, total: 0, files: 0 };
+    let root = loader.combine(layers, Origin { directory: input.directory, variables: &variables }, 0);
+    let Loader { findings, unset, total, .. } = loader;
     if total > TOTAL_BYTES_MAX {
         let message = format!("its values together are larger than {TOTAL_BYTES_MAX} bytes");
-        findings.refuse(input.file_name, message);
+        findings.refuse(input.files.first().map_or("", |(name, _)| name.as_str()), message);
     }
     findings.refused.is_empty().then_some(Document { name, root, variables, unset })
 }
 
-fn parse_yaml(text: &str) -> Result<Value, String> {
-    // Docker Compose reads `no` as a string and `010` as 8. A snippet could show a password.
-    let options = serde_saphyr::options! {
-        with_snippet: false,
-        strict_booleans: true,
-        legacy_octal_numbers: true,
-        // Every service may refer to the same anchor, so only the expanded size is limited.
-        budget: serde_saphyr::budget! {
-            enforce_alias_anchor_ratio: false,
-            max_nodes: EXPANDED_NODES_MAX,
-            max_total_scalar_bytes: EXPANDED_BYTES_MAX,
-        },
-    };
-    let root: Value = serde_saphyr::from_str_with_options(&dotenv::normalize(text), options)
-        .map_err(|error| format!("invalid YAML: {error}"))?;
-    if root.is_object() { Ok(root) } else { Err("expected a mapping with `services`".into()) }
+fn parent(path: &str) -> &str {
+    path.rsplit_once('/').map_or("/", |(parent, _)| parent)
+}
+
+/// The files that `extends` has read, by path.
+type Extended = BTreeMap<String, Rc<Layer>>;
+
+struct Loader<'a, 'b> {
+    input: &'a Input<'b>,
+    findings: &'a mut Findings,
+    unset: BTreeSet<String>,
+    /// The size of all interpolated values, bytes.
+    total: usize,
+    /// The number of further files that were read.
+    files: usize,
+}
+
+impl Loader<'_, '_> {
+    fn read(&mut self, path: &str) -> Result<Option<String>, String> {
+        self.files += 1;
+        if self.files > FILES_MAX {
+            return Err(format!("a project includes or extends at most {FILES_MAX} files"));
+        }
+        (self.input.read_file)(path).map_err(|error| format!("{path}: {error}"))
+    }
+
+    fn read_layer(&mut self, path: &str) -> Result<Layer, String> {
+        let text = self.read(path)?.ok_or_else(|| format!("{path}: no such file"))?;
+        yaml::parse(&text).map_err(|error| format!("{path}: {error}"))
+    }
+
+    fn prepare(&mut self, layer: &mut Layer, origin: Origin<'_>) {
+        let mut scope = Scope { sets: &[origin.variables], unset: &mut self.unset };
+        interpolate_all("", &mut layer.root, &mut scope, &mut self.total, self.findings);
+        origin.rewrite(&mut layer.root);
+    }
+
+    /// Merges a project's files in order.
+    fn combine(&mut self, layers: Vec<Layer>, origin: Origin<'_>, depth: usize) -> Value {
+        let mut root = json!({});
+        for mut layer in layers {
+            self.prepare(&mut layer, origin);
+            let mut own = self.apply_extends(&layer, origin.variables);
+            let includes = own.as_object_mut().and_then(|own| own.remove("include"));
+            let mut includes = Section::new(String::new(), json!({ "include": includes }), self.findings);
+            for entry in includes.list("include") {
+                let included = self.include(entry, origin, depth + 1);
+                if let Some(included) = self.findings.check("include", included) {
+                    // The including file may override what it includes.
+                    merge::merge_file(&mut root, included);
+                }
+            }
+            for path in &layer.cleared {
+                yaml::remove(&mut root, path);
+            }
+            merge::merge_file(&mut root, own);
+        }
+        root
+    }
+
+    /// Returns a file's content, with the inherited settings in each service that has `extends`.
+    fn apply_extends(&mut self, layer: &Layer, variables: &Variables) -> Value {
+        let (mut root, mut extended) = (layer.root.clone(), Extended::new());
+        let services = root.get_mut("services").and_then(Value::as_object_mut);
+        // A file with more services is refused later.
+        for (name, service) in services.into_iter().flatten().take(SERVICES_MAX) {
+            if service.get("extends").is_some() {
+                let merged = self.extend(layer, name, variables, &mut extended, 0);
+                let path = format!("services.{name}.extends");
+                *service = self.findings.check(&path, merged).unwrap_or_default();
+            }
+        }
+        root
+    }
+
+    fn extend(
+        &mut self,
+        layer: &Layer,
+        name: &str,
+        variables: &Variables,
+        extended: &mut Extended,
+        depth: usize,
+    ) -> Result<Value, String> {
+        let own = layer.root["services"].get(name);
+        let mut own = own.ok_or_else(|| format!("the service {name} is not defined"))?.clone();
+        let Some(extends) = own.as_object_mut().and_then(|own| own.remove("extends")) else {
+            return Ok(own);
+        };
+        if depth == DEPTH_MAX {
+            return Err(format!("it forms a cycle, or a chain longer than {DEPTH_MAX}"));
+        }
+        let service = extends["service"].as_str().ok_or("expected the name of a `service`")?;
+        let mut base = match extends["file"].as_str() {
+            None => self.extend(layer, service, variables, extended, depth + 1)?,
+            Some(path) => {
+                if !extended.contains_key(path) {
+                    let mut other = self.read_layer(path)?;
+                    self.prepare(&mut other, Origin { directory: parent(path), variables });
+                    extended.insert(path.to_owned(), Rc::new(other));
+                }
+                let other = Rc::clone(&extended[path]);
+                self.extend(&other, service, variables, extended, depth + 1)?
+            }
+        };
+        let prefix = ["services".to_owned(), name.to_owned()];
+        for path in layer.cleared.iter().filter_map(|path| path.strip_prefix(prefix.as_slice())) {
+            yaml::remove(&mut base, path);
+        }
+        merge::merge_service(&mut base, own);
+        Ok(base)
+    }
+
+    /// Reads an entry of `include` as a project with its own directory and `.env`.
+    fn include(&mut self, entry: Value, origin: Origin<'_>, depth: usize) -> Result<Value, String> {
+        if depth > DEPTH_MAX {
+            return Err(format!("it forms a cycle, or a chain longer than {DEPTH_MAX}"));
+        }
+        let entry = if entry.is_string() { json!({ "path": entry }) } else { entry };
+        let mut entry = Section::new("include".into(), entry, self.findings);
+        let mut paths = |key: &str| -> Result<Vec<String>, String> {
+            entry.list(key).iter().map(|path| Ok(origin.resolve(&scalar(path)?))).collect()
+        };
+        let (files, env_files) = (paths("path")?, paths("env_file")?);
+        let first = files.first().ok_or("expected a `path`")?;
+        let directory = paths("project_directory")?.pop().unwrap_or_else(|| parent(first).into());
+        entry.finish(&[], self.findings);
+
+        let (mut variables, default) = (Variables::new(), [format!("{directory}/.env")]);
+        for path in if env_files.is_empty() { &default[..] } else { &env_files[..] } {
+            let text = self.read(path)?.or_else(|| env_files.is_empty().then(String::new));
+            let text = text.ok_or_else(|| format!("{path}: no such file"))?;
+            dotenv::parse(&text, origin.variables, &mut variables, &mut self.unset)
+                .map_err(|error| format!("{path}: {error}"))?;
+        }
+        variables.extend(origin.variables.clone());
+        let layers = files.iter().map(|path| self.read_layer(path)).collect::<Result<_, _>>()?;
+        let origin = Origin { directory: &directory, variables: &variables };
+        let mut root = self.combine(layers, origin, depth);
+        // A build without a context uses the directory of its own project.
+        let services = root.get_mut("services").and_then(Value::as_object_mut);
+        for service in services.into_iter().flat_map(Map::values_mut) {
+            if let Some(Value::Object(build)) = service.get_mut("build") {
+                build.entry("context").or_insert_with(|| directory.as_str().into());
+            }
+        }
+        if let Value::Object(sections) = &mut root {
+            sections.retain(|key, _| INCLUDED.contains(&key.as_str()));
+        }
+        Ok(root)
+    }
 }
 
 fn project_name(
@@ -74,7 +220,7 @@ fn project_name(
         input.project_name.unwrap_or_default().to_owned(),
         scope.get(PROJECT_NAME).unwrap_or_default(),
         scope.interpolate(&in_file).map_err(|error| error.to_string())?,
-        input.directory_name.to_owned(),
+        input.directory.rsplit('/').next().unwrap_or_default().to_owned(),
     ];
     let chosen = candidates.into_iter().find(|name| !name.is_empty()).unwrap_or_default();
     let mut name = chosen.to_ascii_lowercase();

@@ -54,6 +54,7 @@ fn push_once(list: &mut Vec<Finding>, path: &str, message: String) {
 }
 
 /// A mapping of the file. Reading a key removes it.
+#[derive(Clone)]
 pub(crate) struct Section {
     pub path: String,
     entries: Map<String, Value>,
@@ -90,6 +91,17 @@ impl Section {
     ) -> Option<T> {
         let value = self.take(key)?;
         findings.check(&self.path_of(key), parse(&value))
+    }
+
+    /// Takes a list of strings. A single one counts as a list of one.
+    pub fn strings(&mut self, key: &str, findings: &mut Findings) -> Vec<String> {
+        let (path, items) = (self.path_of(key), self.list(key));
+        items.iter().filter_map(|item| findings.check(&path, crate::syntax::scalar(item))).collect()
+    }
+
+    /// Takes a boolean whose default is `false`.
+    pub fn flag(&mut self, key: &str, findings: &mut Findings) -> bool {
+        self.parse(key, findings, crate::syntax::boolean).unwrap_or_default()
     }
 
     pub fn section(&mut self, key: &str, findings: &mut Findings) -> Section {
@@ -141,20 +153,9 @@ impl Section {
             if harmless.contains(&key.as_str()) {
                 findings.ignore(&path, "not supported");
             } else {
-                findings.refuse(&path, advice(key));
+                findings.refuse(&path, "unknown or not supported, and it may affect data or exposure");
             }
         }
     }
 }
 
-fn advice(key: &str) -> &'static str {
-    match key {
-        "secrets" => "not supported; pass the value in `environment` or `env_file`",
-        "configs" => "not supported; copy the file into the image",
-        "extends" | "include" => {
-            "not supported; deploy the file that `docker compose config` prints"
-        }
-        "x-synod" => "Synod has no settings of its own yet",
-        _ => "unknown or not supported, and it may affect data or exposure",
-    }
-}

@@ -10,23 +10,34 @@
 //!
 //! **Must not know**: files, sockets, the clock, the process's environment.
 
+mod bind_mounts;
+mod build;
+mod canonical;
+mod container;
 mod document;
 mod dotenv;
+mod extension;
+mod files;
 mod findings;
 mod interpolate;
+mod merge;
 mod networks;
 mod plan;
 mod project;
+mod release;
 mod service;
 mod syntax;
 #[cfg(test)]
 mod tests;
 mod volumes;
+mod yaml;
 
+pub use build::Build;
 pub use document::FILE_BYTES_MAX;
 pub use findings::{Finding, Findings};
 pub use interpolate::Variables;
 pub use plan::{Action, Step, active_jobs, orphans, plan};
-pub use project::{Input, Project, read};
+pub use project::{Input, PathKind, Project, read};
+pub use release::{Source, Upload};
 pub use service::{ImageSource, Service};
 pub use volumes::add_image_volumes;

@@ -3,65 +3,99 @@
 use crate::findings::Section;
 use crate::syntax::{PortEntry, boolean, port_range, scalar};
 use crate::{Findings, Service};
-use std::collections::{BTreeMap, BTreeSet};
-use synod_jobs::{Isolation, Job, Port};
+use core::net::IpAddr;
+use std::collections::BTreeMap;
+use synod_jobs::{Isolation, NetworkMembership, Port};
 
 const DEFAULT_NETWORK: &str = "default";
 /// Maximum number of published ports per service. A job has 16 ports, and the relay takes one.
 const PORTS_MAX: usize = 15;
 
-/// Reads the top-level `networks`, and returns their names.
-pub(crate) fn declared(root: &mut Section, findings: &mut Findings) -> BTreeSet<String> {
-    let mut all = BTreeSet::from([DEFAULT_NETWORK.to_owned()]);
-    for (name, mut network) in root.named("networks", findings) {
+/// An entry of the top-level `networks`.
+#[derive(Default)]
+pub(crate) struct Declared {
+    /// The name under which other applications can join it, if they can.
+    shared_name: Option<String>,
+    is_internal: bool,
+}
+
+/// Reads the top-level `networks`.
+pub(crate) fn declared(
+    application: &str,
+    root: &mut Section,
+    findings: &mut Findings,
+) -> BTreeMap<String, Declared> {
+    let mut all = BTreeMap::from([(DEFAULT_NETWORK.to_owned(), Declared::default())]);
+    for (key, mut network) in root.named("networks", findings) {
         let driver = network.parse("driver", findings, scalar);
         if !matches!(driver.as_deref(), None | Some("bridge" | "overlay")) {
             findings.refuse(&network.path_of("driver"), "only bridge and overlay are supported");
         }
-        for key in ["external", "internal"] {
-            if network.take(key).is_some_and(|value| boolean(&value) != Ok(false)) {
-                findings.refuse(&network.path_of(key), "not supported");
-            }
-        }
-        network.finish(&["attachable", "enable_ipv6", "ipam", "labels", "name"], findings);
-        all.insert(name);
+        let external = network.take("external").filter(|value| boolean(value) != Ok(false));
+        // `docker compose config` spells out the default name, which does not make it shared.
+        let name = network.parse("name", findings, scalar);
+        let name = name.filter(|name| external.is_some() || *name != format!("{application}_{key}"));
+        let legacy_name = external.map(|value| value["name"].as_str().unwrap_or(&key).to_owned());
+        let is_internal = network.flag("internal", findings);
+        network.finish(&["attachable", "driver_opts", "enable_ipv6", "ipam", "labels"], findings);
+        all.insert(key, Declared { shared_name: name.or(legacy_name), is_internal });
     }
     all
 }
 
-/// Reads a service's `networks`. Returns their names, and adds the service's aliases to `names`.
+/// Reads a service's `networks` and `extra_hosts`.
 pub(crate) fn join(
     service: &mut Section,
-    declared: &BTreeSet<String>,
-    names: &mut Vec<String>,
+    declared: &BTreeMap<String, Declared>,
+    isolation: &mut Isolation,
     findings: &mut Findings,
-) -> BTreeSet<String> {
-    let mut joined = BTreeSet::new();
-    for (name, mut network) in service.named("networks", findings) {
-        if !declared.contains(&name) {
+) {
+    let mut joined = BTreeMap::new();
+    for (key, mut network) in service.named("networks", findings) {
+        if !declared.contains_key(&key) {
             findings.refuse(&network.path, "not declared under `networks`");
         }
-        names.extend(network.named("aliases", findings).into_iter().map(|(alias, _)| alias));
-        network.finish(&["priority"], findings);
-        joined.insert(name);
+        joined.insert(key, network.strings("aliases", findings));
+        let addressing = ["gw_priority", "ipv4_address", "ipv6_address", "mac_address", "priority"];
+        network.finish(&addressing, findings);
     }
     if joined.is_empty() {
-        joined.insert(DEFAULT_NETWORK.to_owned());
+        joined.insert(DEFAULT_NETWORK.to_owned(), Vec::new());
     }
-    joined
+    isolation.internal = joined.keys().all(|key| declared.get(key).is_some_and(|n| n.is_internal));
+    for (key, mut aliases) in joined {
+        aliases.retain(|alias| !isolation.names.contains(alias));
+        let shared_name = declared.get(&key).and_then(|network| network.shared_name.clone());
+        let shared = shared_name.is_some();
+        isolation.networks.push(NetworkMembership { name: shared_name.unwrap_or(key), shared, aliases });
+    }
+    let implicit = NetworkMembership { name: DEFAULT_NETWORK.into(), ..NetworkMembership::default() };
+    if isolation.networks == [implicit] {
+        isolation.networks.clear();
+    }
+    let path = service.path_of("extra_hosts");
+    for line in service.strings("extra_hosts", findings) {
+        let (host, address) = line.split_once(['=', ':']).unwrap_or((&line, ""));
+        match address.trim_matches(['[', ']']).parse() {
+            Ok(address) => isolation.extra_hosts.push((host.to_owned(), address)),
+            Err(_) if address == "host-gateway" => {
+                findings.ignore(&path, format!("{host}: host-gateway is not supported"));
+            }
+            Err(_) => findings.refuse(&path, format!("{line:?}: expected HOST=ADDRESS")),
+        }
+    }
+    isolation.extra_hosts.sort();
 }
 
-/// Refuses networks that keep two services apart, because an application has only one network.
-pub(crate) fn check_separation(services: &[Service], findings: &mut Findings) {
-    for (index, service) in services.iter().enumerate() {
-        let is_apart = |other: &&Service| other.networks.is_disjoint(&service.networks);
-        if let Some(other) = services[..index].iter().find(is_apart) {
-            let message = format!(
-                "it shares no network with {}, but all services of an application can reach \
-                 each other; if that is acceptable, put them on one network",
-                other.name
-            );
-            findings.refuse(&format!("{}.networks", service.path()), message);
+/// Gives each service the aliases by which the `links` of others call it.
+pub(crate) fn add_link_aliases(services: &mut [Service]) {
+    let links: Vec<_> = services.iter().flat_map(|service| service.link_aliases.clone()).collect();
+    for (name, alias) in links {
+        let linked = services.iter_mut().find(|linked| linked.name == name && linked.job.is_service);
+        if let Some(isolation) = linked.map(Service::isolation)
+            && !isolation.names.contains(&alias)
+        {
+            isolation.names.push(alias);
         }
     }
 }
@@ -80,42 +114,70 @@ pub(crate) fn check_ports(services: &[Service], findings: &mut Findings) {
 }
 
 /// Reads a service's `ports` and `expose`.
-pub(crate) fn publish(
-    service: &mut Section,
-    job: &mut Job,
-    isolation: &mut Isolation,
-    findings: &mut Findings,
-) {
+pub(crate) fn publish(section: &mut Section, service: &mut Service, findings: &mut Findings) {
     // Every TCP port is reachable within the application, whether or not it is listed.
-    for entry in service.list("expose").iter().flat_map(scalar) {
+    for entry in section.list("expose").iter().flat_map(scalar) {
         if !is_tcp(&PortEntry::from_short(&entry)) {
             let message = format!("{entry}: services reach each other only by TCP");
-            findings.ignore(&service.path_of("expose"), message);
+            findings.ignore(&section.path_of("expose"), message);
         }
     }
-    let path = service.path_of("ports");
-    for entry in service.list("ports") {
+    let (path, mut all) = (section.path_of("ports"), Vec::new());
+    for entry in section.list("ports") {
         let entry = match scalar(&entry) {
             Ok(text) => PortEntry::from_short(&text),
             Err(_) => long_syntax(Section::new(path.clone(), entry, findings), findings),
         };
         let ports = findings.check(&path, expand(&entry)).unwrap_or_default();
-        if entry.host_ip == "0.0.0.0" && !ports.is_empty() {
+        if entry.host_ip == "0.0.0.0" && is_tcp(&entry) && !ports.is_empty() {
             let message = format!("{}: 0.0.0.0 also opens the port on IPv6", entry.target);
             findings.ignore(&path, message);
         }
-        for (number, target) in ports {
-            if job.extras.ports.len() == PORTS_MAX {
-                findings.refuse(&path, format!("a service publishes at most {PORTS_MAX} ports"));
-                return;
-            }
-            let mut name = format!("p{target}");
-            if isolation.published.contains_key(&name) {
-                name = format!("{name}-{}", job.extras.ports.len());
-            }
-            isolation.published.insert(name.clone(), target);
-            job.extras.ports.push(Port { name, number });
+        all.extend(ports);
+    }
+    // The balancer serves the first port, so it should be one that other machines reach by TCP.
+    all.sort_by_key(|port| (port.is_udp, port.address.is_some()));
+    for port in all {
+        if findings.check(&path, add_port(service, port)).is_none() {
+            return;
         }
+    }
+}
+
+/// One port of the machine.
+struct Published {
+    /// `None` for any free one.
+    number: Option<u16>,
+    target: u16,
+    is_udp: bool,
+    address: Option<IpAddr>,
+}
+
+fn add_port(service: &mut Service, port: Published) -> Result<(), String> {
+    let Published { number, target, is_udp, address } = port;
+    let (ports, isolation) = (&mut service.job.extras.ports, service.job.isolation.get_or_insert_default());
+    // One port of the job serves both protocols.
+    let same = ports.iter().find(|port| number.is_some() && port.number == number);
+    let name = match same.map(|port| port.name.clone()) {
+        Some(name) if isolation.addresses.get(&name) == address.as_ref() => name,
+        Some(_) => return Err(format!("{target}: its port is published on two addresses")),
+        None if ports.len() == PORTS_MAX => {
+            return Err(format!("a service publishes at most {PORTS_MAX} ports"));
+        }
+        None => {
+            let mut name = format!("p{target}");
+            if ports.iter().any(|port| port.name == name) {
+                name = format!("{name}-{}", ports.len());
+            }
+            ports.push(Port { name: name.clone(), number });
+            name
+        }
+    };
+    isolation.addresses.extend(address.map(|address| (name.clone(), address)));
+    let targets = if is_udp { &mut isolation.published_udp } else { &mut isolation.published };
+    match targets.insert(name, target) {
+        Some(other) if other != target => Err(format!("one port leads to both {other} and {target}")),
+        _ => Ok(()),
     }
 }
 
@@ -139,25 +201,23 @@ fn long_syntax(mut entry: Section, findings: &mut Findings) -> PortEntry {
     parsed
 }
 
-/// Returns pairs of a machine's port (`None` for any free one) and the container's port.
-fn expand(entry: &PortEntry) -> Result<Vec<(Option<u16>, u16)>, String> {
-    let PortEntry { host_ip, published, target, .. } = entry;
-    let targets = port_range(target)?;
-    if !is_tcp(entry) {
-        return Err(format!("{target}: only TCP can be published"));
+fn expand(entry: &PortEntry) -> Result<Vec<Published>, String> {
+    let PortEntry { host_ip, published, target, protocol } = entry;
+    let (targets, is_udp) = (port_range(target)?, protocol == "udp");
+    if !is_tcp(entry) && !is_udp {
+        return Err(format!("{target}: only TCP and UDP can be published"));
     }
-    if !matches!(host_ip.as_str(), "" | "0.0.0.0") {
-        return Err(format!(
-            "{target}: a port cannot be limited to {host_ip}; other services reach it without \
-             `ports`"
-        ));
-    }
+    let address = match host_ip.as_str() {
+        "" | "0.0.0.0" => None,
+        text => Some(text.parse().map_err(|_| format!("{text:?} is not an IP address"))?),
+    };
+    let port = |number: Option<u16>, target: u16| Published { number, target, is_udp, address };
     if matches!(published.as_str(), "" | "0") {
-        return Ok(targets.map(|target| (None, target)).collect());
+        return Ok(targets.map(|target| port(None, target)).collect());
     }
     let numbers = port_range(published)?;
     if numbers.len() != targets.len() {
         return Err(format!("{published}:{target}: the ranges must have the same length"));
     }
-    Ok(numbers.map(Some).zip(targets).collect())
+    Ok(numbers.zip(targets).map(|(number, target)| port(Some(number), target)).collect())
 }

@@ -4,20 +4,29 @@ use crate::document::{self, Document};
 use crate::findings::Section;
 use crate::service::{self, Context};
 use crate::syntax::scalar;
-use crate::{Findings, Service, Variables, networks, volumes};
-use std::collections::BTreeSet;
+use crate::{Findings, Service, Source, Variables, bind_mounts, files, networks, volumes};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of services in a file.
-const SERVICES_MAX: usize = 200;
+pub(crate) const SERVICES_MAX: usize = 200;
 
-/// A Compose file and its surroundings.
+/// What a local path leads to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PathKind {
+    /// Nothing, or a directory without entries.
+    Empty,
+    /// A directory with entries.
+    Directory,
+    /// Anything else.
+    File,
+}
+
+/// A project's Compose files and their surroundings.
 pub struct Input<'a> {
-    /// The file's name, for messages.
-    pub file_name: &'a str,
-    /// The file's content.
-    pub text: &'a str,
-    /// The name of the file's directory, which is the default name of the application.
-    pub directory_name: &'a str,
+    /// The name and content of each file. Later ones override earlier ones.
+    pub files: &'a [(String, String)],
+    /// The absolute path of the first file's directory, whose name is the application's default.
+    pub directory: &'a str,
     /// The name that the user chose, if any.
     pub project_name: Option<&'a str>,
     /// The profiles that the user chose. If there are none, `COMPOSE_PROFILES` applies.
@@ -26,8 +35,10 @@ pub struct Input<'a> {
     pub environment: &'a Variables,
     /// The name and content of `.env`, or of the files that replace it.
     pub env_files: &'a [(String, String)],
-    /// Reads a file relative to the Compose file. Returns `None` if it does not exist.
+    /// Reads a file by its absolute path. Returns `None` if it does not exist.
     pub read_file: &'a dyn Fn(&str) -> Result<Option<String>, String>,
+    /// Looks at an absolute path.
+    pub path_kind: &'a dyn Fn(&str) -> PathKind,
 }
 
 /// An application, as its Compose file describes it.
@@ -39,6 +50,8 @@ pub struct Project {
     pub services: Vec<Service>,
     /// The jobs of services that no active profile enables.
     pub disabled_jobs: BTreeSet<String>,
+    /// The cluster's files that the services mount, by name. One without a source is external.
+    pub secrets: BTreeMap<String, Option<Source>>,
     /// Everything that is not obeyed.
     pub findings: Findings,
 }
@@ -57,16 +70,15 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     root.take("name");
     // The specification calls `version` obsolete.
     root.take("version");
-    // Declarations have no effect until a service uses them, which is refused there.
-    root.take("secrets");
-    root.take("configs");
     let mut context = Context {
         application: &name,
         variables: &variables,
         unset,
         volumes: volumes::declared(&name, &mut root, findings),
-        networks: networks::declared(&mut root, findings),
-        read_file: input.read_file,
+        networks: networks::declared(&name, &mut root, findings),
+        files: files::declared(&mut root, findings),
+        secrets: BTreeMap::new(),
+        input,
     };
     let profiles: Vec<&str> = match variables.get("COMPOSE_PROFILES") {
         Some(list) if input.profiles.is_empty() => list.split(',').map(str::trim).collect(),
@@ -94,15 +106,17 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     for variable in &context.unset {
         findings.ignore(&format!("${variable}"), "not set, so it is replaced by an empty string");
     }
+    let secrets = context.secrets;
     resolve_dependencies(&mut services, findings);
+    networks::add_link_aliases(&mut services);
+    bind_mounts::settle(&mut services, findings);
     volumes::check_sharing(&services, findings);
-    networks::check_separation(&services, findings);
     networks::check_ports(&services, findings);
     for service in &services {
         findings.check(&service.path(), service.job.validate());
     }
     let services = in_start_order(services, findings);
-    Project { name, services, disabled_jobs, findings: Findings::default() }
+    Project { name, services, disabled_jobs, secrets, findings: Findings::default() }
 }
 
 /// Drops dependencies on absent services, and makes batch jobs of those that others wait to finish.

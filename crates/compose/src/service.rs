@@ -2,10 +2,11 @@
 
 use crate::findings::Section;
 use crate::syntax::{boolean, bytes, count, duration_ms, millicores, scalar, split_command};
-use crate::{Findings, Variables, dotenv, networks, volumes};
+use crate::{Build, Findings, Input, Source, Upload, Variables};
+use crate::{build, container, dotenv, extension, files, networks, volumes};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use synod_jobs::{CommandCheck, Isolation, Job, PinnedImage};
+use synod_jobs::{CommandCheck, Isolation, Job, JobConstraint, PinnedImage};
 
 /// What a service reserves unless it says otherwise.
 const DEFAULT_CORES_MILLI: u64 = 100;
@@ -16,11 +17,10 @@ const UNLIMITED_MEMORY: u64 = 1 << 40;
 const DEFAULT_GRACE_MS: u64 = 10_000;
 
 /// Unsupported settings of a service that affect neither data nor exposure.
-const HARMLESS: [&str; 22] = [
+const HARMLESS: [&str; 23] = [
     "annotations",
     "attach",
     "blkio_config",
-    "cap_add",
     "cpu_count",
     "cpu_percent",
     "cpu_period",
@@ -29,22 +29,25 @@ const HARMLESS: [&str; 22] = [
     "cpus",
     "cpuset",
     "develop",
+    "dns",
+    "dns_opt",
+    "dns_search",
+    "domainname",
     "init",
     "labels",
     "logging",
     "memswap_limit",
     "oom_score_adj",
-    "platform",
-    "shm_size",
+    "pids_limit",
     "stdin_open",
     "tty",
-    "ulimits",
 ];
 
 /// Where a service's image comes from if the cluster's registry lacks it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ImageSource {
     /// The registry that its name refers to.
+    #[default]
     Registry,
     /// The service's `build` section.
     Build,
@@ -53,7 +56,7 @@ pub enum ImageSource {
 }
 
 /// A service, and the job that runs it.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug, Default)]
 pub struct Service {
     /// Its name in the file.
     pub name: String,
@@ -61,10 +64,21 @@ pub struct Service {
     pub job: Job,
     /// Where its image comes from.
     pub source: ImageSource,
+    /// How its image is built, if it has a `build` section.
+    pub build: Option<Build>,
+    /// The mounts whose content has yet to be packed.
+    pub uploads: Vec<Upload>,
+    /// The balancer's routes to it, as `HOST` or `HOST/PATH`.
+    pub routes: Vec<String>,
+    /// Whether the balancers obtain a certificate for the host of each route.
+    pub wants_certificates: bool,
     /// It starts when all services of lower stages are ready.
     pub stage: usize,
     pub(crate) dependencies: Vec<Dependency>,
-    pub(crate) networks: BTreeSet<String>,
+    /// Its bind mounts.
+    pub(crate) binds: Vec<crate::bind_mounts::Bind>,
+    /// The other names by which its `links` call services, as (service, alias).
+    pub(crate) link_aliases: Vec<(String, String)>,
     pub(crate) restart: Option<String>,
 }
 
@@ -82,8 +96,12 @@ pub(crate) struct Context<'a> {
     pub unset: BTreeSet<String>,
     /// The name in the cluster of each declared volume.
     pub volumes: BTreeMap<String, String>,
-    pub networks: BTreeSet<String>,
-    pub read_file: &'a dyn Fn(&str) -> Result<Option<String>, String>,
+    pub networks: BTreeMap<String, networks::Declared>,
+    /// The declarations of secrets and configs.
+    pub files: files::Declared,
+    /// The cluster's files that the services read so far mount.
+    pub secrets: BTreeMap<String, Option<Source>>,
+    pub input: &'a Input<'a>,
 }
 
 pub(crate) fn job_name(application: &str, service: &str) -> String {
@@ -93,6 +111,11 @@ pub(crate) fn job_name(application: &str, service: &str) -> String {
 impl Service {
     pub(crate) fn path(&self) -> String {
         format!("services.{}", self.name)
+    }
+
+    /// Returns the settings of its containers.
+    pub(crate) fn isolation(&mut self) -> &mut Isolation {
+        self.job.isolation.get_or_insert_default()
     }
 
     /// Makes the job run to completion or stay up, and reports a `restart` that says otherwise.
@@ -107,8 +130,9 @@ impl Service {
             (false, _) => findings.ignore(&path, "the service is restarted whenever it exits"),
         }
         // A published port may be a database's, whose connections never drain. Docker does not wait
-        // for connections either. A service without ports is marked when it is stored.
-        self.job.tcp = !is_one_off && !self.job.extras.ports.is_empty();
+        // for connections either. A service without ports is marked when it is stored. One with
+        // routes speaks HTTP.
+        self.job.tcp = !is_one_off && self.routes.is_empty() && !self.job.extras.ports.is_empty();
         if is_one_off {
             self.job.is_service = false;
             self.job.stop_first = false;
@@ -125,91 +149,96 @@ pub(crate) fn translate(
     context: &mut Context<'_>,
     findings: &mut Findings,
 ) -> Service {
-    let job_name = job_name(context.application, name);
-    let (image, source) = image(&job_name, &mut section, findings);
-    let mut job = Job {
-        image: Some(PinnedImage { name: image, digest: None }),
-        command: command(&mut section, findings),
+    let job = Job {
+        name: job_name(context.application, name),
+        command: words(&mut section, "command", findings).unwrap_or_default(),
         env: environment(&mut section, context, findings),
         user: section.parse("user", findings, scalar).filter(|user| !user.is_empty()),
-        volumes: volumes::mounts(&job_name, &mut section, &context.volumes, findings),
         is_service: true,
-        name: job_name,
         ..Job::default()
     };
-    job.stop.signal = section.parse("stop_signal", findings, scalar);
-    job.stop.grace_ms =
+    let mut service = Service { name: name.to_owned(), job, ..Service::default() };
+    image(&mut service, &mut section, context, findings);
+    service.job.stop.signal = section.parse("stop_signal", findings, scalar);
+    service.job.stop.grace_ms =
         section.parse("stop_grace_period", findings, duration_ms).or(Some(DEFAULT_GRACE_MS));
-    deployment(&mut section, &mut job, findings);
 
-    let mut isolation = Isolation {
-        application: context.application.to_owned(),
-        names: vec![name.to_owned()],
-        hostname: section.parse("hostname", findings, scalar),
-        health_check: health_check(section.section("healthcheck", findings), findings),
-        ..Isolation::default()
-    };
-    isolation.names.extend(section.parse("container_name", findings, scalar));
-    isolation.names.extend(isolation.hostname.clone());
-    let networks = networks::join(&mut section, &context.networks, &mut isolation.names, findings);
-    let mut seen = BTreeSet::new();
-    isolation.names.retain(|name| seen.insert(name.clone()));
-    networks::publish(&mut section, &mut job, &mut isolation, findings);
-    job.isolation = Some(isolation);
-
-    let dependencies = dependencies(&mut section, findings);
-    let restart = section.parse("restart", findings, scalar);
-    for key in ["privileged", "read_only"] {
-        if section.parse(key, findings, boolean) == Some(true) {
-            findings.refuse(&section.path_of(key), "not supported");
+    let isolation = service.isolation();
+    isolation.application = context.application.to_owned();
+    isolation.hostname = section.parse("hostname", findings, scalar);
+    isolation.health_check = health_check(section.section("healthcheck", findings), findings);
+    isolation.container = container::options(&mut section, findings);
+    let container_name = section.parse("container_name", findings, scalar);
+    for name in [name.to_owned()].into_iter().chain(container_name).chain(isolation.hostname.clone()) {
+        if !isolation.names.contains(&name) {
+            isolation.names.push(name);
         }
     }
-    for key in ["entrypoint", "working_dir"] {
-        if section.take(key).is_some() {
-            findings.refuse(&section.path_of(key), "not supported; set it in the image");
-        }
+    networks::join(&mut section, &context.networks, isolation, findings);
+    networks::publish(&mut section, &mut service, findings);
+    volumes::mount(&mut service, &mut section, context, findings);
+    files::mount(&mut service, &mut section, context, findings);
+    deployment(&mut section, &mut service.job, findings);
+    extension::apply(&mut service, section.section("x-synod", findings), findings);
+    dependencies(&mut service, &mut section, findings);
+    service.restart = section.parse("restart", findings, scalar);
+    if section.flag("privileged", findings) {
+        findings.refuse(&section.path_of("privileged"), "not supported");
     }
     section.finish(&HARMLESS, findings);
-    Service { name: name.to_owned(), job, source, stage: 0, dependencies, networks, restart }
+    service
 }
 
-fn image(job_name: &str, section: &mut Section, findings: &mut Findings) -> (String, ImageSource) {
-    let (image, is_built) =
-        (section.parse("image", findings, scalar), section.take("build").is_some());
-    if image.is_none() && !is_built {
+fn image(service: &mut Service, section: &mut Section, context: &Context<'_>, findings: &mut Findings) {
+    let image = section.parse("image", findings, scalar);
+    let platform = section.parse("platform", findings, scalar);
+    if let Some(platform) = &platform {
+        let architecture = platform.split('/').nth(1).unwrap_or(platform);
+        service.job.constraints.push(constraint("arch", true, rust_architecture(architecture)));
+    }
+    service.build = build::read(section, platform, context.input.directory, findings);
+    if image.is_none() && service.build.is_none() {
         findings.refuse(&section.path, "it needs `image` or `build`");
     }
     // `docker compose build` chooses the same default.
-    let image = image.unwrap_or_else(|| job_name.to_ascii_lowercase());
+    let name = image.unwrap_or_else(|| service.job.name.to_ascii_lowercase());
+    service.job.image = Some(PinnedImage { name, digest: None });
     let policy = section.parse("pull_policy", findings, scalar);
-    if !matches!(policy.as_deref(), None | Some("missing" | "if_not_present" | "never")) {
+    if !matches!(policy.as_deref(), None | Some("missing" | "if_not_present" | "never" | "build")) {
         let message = "the image in the cluster's registry is used if there is one";
         findings.ignore(&section.path_of("pull_policy"), message);
     }
-    if is_built {
-        let message = format!("nothing is built; {image} is taken from the cluster's registry");
-        findings.ignore(&section.path_of("build"), message);
-        return (image, ImageSource::Build);
-    }
-    let is_local = policy.as_deref() == Some("never");
-    (image, if is_local { ImageSource::Local } else { ImageSource::Registry })
+    service.source = match policy.as_deref() {
+        _ if service.build.is_some() => ImageSource::Build,
+        Some("never") => ImageSource::Local,
+        _ => ImageSource::Registry,
+    };
 }
 
-fn command(section: &mut Section, findings: &mut Findings) -> Vec<String> {
-    let parsed = section.parse("command", findings, |value| match value {
+/// Translates Docker's name of an architecture into that of the node attribute `arch`.
+fn rust_architecture(name: &str) -> &str {
+    match name {
+        "amd64" => "x86_64",
+        "arm64" => "aarch64",
+        other => other,
+    }
+}
+
+fn constraint(attribute: &str, equals: bool, value: &str) -> JobConstraint {
+    JobConstraint { attribute: attribute.into(), equals, value: value.into() }
+}
+
+/// Reads a command, which is a list of words or a string to split.
+pub(crate) fn words(section: &mut Section, key: &str, findings: &mut Findings) -> Option<Vec<String>> {
+    let (words, operator) = section.parse(key, findings, |value| match value {
         Value::Array(words) => Ok((scalars(words)?, None)),
         text => split_command(&scalar(text)?),
-    });
-    let Some((words, operator)) = parsed else { return Vec::new() };
-    let path = section.path_of("command");
+    })?;
     if let Some(operator) = operator {
         let message = format!("no shell runs it, so it ends at `{operator}`; use `sh -c '...'`");
-        findings.ignore(&path, message);
+        findings.ignore(&section.path_of(key), message);
     }
-    if words.is_empty() {
-        findings.refuse(&path, "an empty command is not supported");
-    }
-    words
+    Some(words)
 }
 
 fn scalars(values: &[Value]) -> Result<Vec<String>, String> {
@@ -225,16 +254,11 @@ fn environment(
     let mut all = Variables::new();
     let path = section.path_of("env_file");
     for entry in section.list("env_file") {
-        let (file, is_required) = if entry.is_object() {
-            let mut entry = Section::new(path.clone(), entry, findings);
-            let file = entry.parse("path", findings, scalar).unwrap_or_default();
-            let is_required = entry.parse("required", findings, boolean).unwrap_or(true);
-            entry.finish(&[], findings);
-            (file, is_required)
-        } else {
-            (scalar(&entry).unwrap_or_default(), true)
-        };
-        let result = (context.read_file)(&file).and_then(|text| match text {
+        let mut entry = Section::new(path.clone(), entry, findings);
+        let file = entry.parse("path", findings, scalar).unwrap_or_default();
+        let is_required = entry.parse("required", findings, boolean).unwrap_or(true);
+        entry.finish(&[], findings);
+        let result = (context.input.read_file)(&file).and_then(|text| match text {
             Some(text) => dotenv::parse(&text, context.variables, &mut all, &mut context.unset),
             None if is_required => Err("no such file".into()),
             None => Ok(()),
@@ -242,7 +266,7 @@ fn environment(
         findings.check(&path, result.map_err(|error| format!("{file}: {error}")));
     }
     for (name, value) in section.parse("environment", findings, assignments).unwrap_or_default() {
-        match value.or_else(|| context.variables.get(&name).cloned()) {
+        match value {
             Some(value) => all.insert(name, value),
             None => all.remove(&name),
         };
@@ -250,27 +274,12 @@ fn environment(
     all
 }
 
-/// Parses a mapping, or a list of `NAME=VALUE`. A name alone has no value.
-fn assignments(value: &Value) -> Result<Vec<(String, Option<String>)>, String> {
-    let mut all = Vec::new();
-    match value {
-        Value::Object(entries) => {
-            for (name, value) in entries {
-                let value = if value.is_null() { None } else { Some(scalar(value)?) };
-                all.push((name.clone(), value));
-            }
-        }
-        Value::Array(items) => {
-            for item in scalars(items)? {
-                all.push(match item.split_once('=') {
-                    Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
-                    None => (item.clone(), None),
-                });
-            }
-        }
-        _ => return Err("expected a mapping or a list".into()),
-    }
-    Ok(all)
+/// Parses a mapping of variables, some of which may have no value.
+pub(crate) fn assignments(value: &Value) -> Result<Vec<(String, Option<String>)>, String> {
+    let entry = |(name, value): (&String, &Value)| -> Result<(String, Option<String>), String> {
+        Ok((name.clone(), if value.is_null() { None } else { Some(scalar(value)?) }))
+    };
+    value.as_object().ok_or("expected a mapping or a list")?.iter().map(entry).collect()
 }
 
 fn health_check(mut section: Section, findings: &mut Findings) -> CommandCheck {
@@ -318,6 +327,16 @@ fn deployment(service: &mut Section, job: &mut Job, findings: &mut Findings) {
     let pacing = ["delay", "failure_action", "max_failure_ratio", "monitor", "parallelism"];
     update.finish(&pacing, findings);
 
+    let mut placement = deploy.section("placement", findings);
+    for text in placement.strings("constraints", findings) {
+        match findings.check(&placement.path_of("constraints"), parse_constraint(&text)) {
+            Some(Some(constraint)) => job.constraints.push(constraint),
+            Some(None) => findings.ignore(&placement.path_of("constraints"), "nodes have no roles"),
+            None => {}
+        }
+    }
+    placement.finish(&["max_replicas_per_node", "preferences"], findings);
+
     let mut resources = deploy.section("resources", findings);
     let (limit, limits) = memory(service, "mem_limit", &mut resources, "limits", findings);
     let (reserved, mut reservations) =
@@ -331,6 +350,21 @@ fn deployment(service: &mut Section, job: &mut Job, findings: &mut Findings) {
     reservations.finish(&[], findings);
     resources.finish(&[], findings);
     deploy.finish(&["endpoint_mode", "labels", "restart_policy", "rollback_config"], findings);
+}
+
+/// Parses one of Docker Swarm's placement constraints. Returns `None` for one about `node.role`.
+fn parse_constraint(text: &str) -> Result<Option<JobConstraint>, String> {
+    let split = |operator: &str| text.split_once(operator).map(|sides| (sides, operator == "=="));
+    let invalid = || format!("{text:?}: expected node.hostname, node.labels.NAME or node.platform.os or .arch, == or !=, and a value");
+    let ((name, value), equals) = split("==").or_else(|| split("!=")).ok_or_else(invalid)?;
+    let value = value.trim();
+    Ok(Some(match name.trim() {
+        "node.role" => return Ok(None),
+        "node.hostname" => constraint("node", equals, value),
+        "node.platform.os" => constraint("os", equals, value),
+        "node.platform.arch" => constraint("arch", equals, rust_architecture(value)),
+        other => constraint(other.strip_prefix("node.labels.").ok_or_else(invalid)?, equals, value),
+    }))
 }
 
 fn conflict(other: &str) -> String {
@@ -358,9 +392,9 @@ fn memory(
     (nested.or(direct), group)
 }
 
-fn dependencies(service: &mut Section, findings: &mut Findings) -> Vec<Dependency> {
-    let mut all = Vec::new();
-    for (name, mut entry) in service.named("depends_on", findings) {
+fn dependencies(service: &mut Service, section: &mut Section, findings: &mut Findings) {
+    let all = &mut service.dependencies;
+    for (name, mut entry) in section.named("depends_on", findings) {
         let must_finish = entry.parse("condition", findings, |value| match value.as_str() {
             Some("service_started" | "service_healthy") => Ok(false),
             Some("service_completed_successfully") => Ok(true),
@@ -375,13 +409,11 @@ fn dependencies(service: &mut Section, findings: &mut Findings) -> Vec<Dependenc
         entry.finish(&[], findings);
         all.push(Dependency { service: name, is_required, must_finish: must_finish == Some(true) });
     }
-    for (name, entry) in service.named("links", findings) {
-        if name.contains(':') {
-            findings
-                .refuse(&entry.path, "not supported; use `aliases` under the other's `networks`");
-        } else {
-            all.push(Dependency { service: name, is_required: true, must_finish: false });
+    for link in section.strings("links", findings) {
+        let (name, alias) = link.split_once(':').unwrap_or((&link, &link));
+        service.link_aliases.push((name.to_owned(), alias.to_owned()));
+        if all.iter().all(|known| known.service != name) {
+            all.push(Dependency { service: name.into(), is_required: true, must_finish: false });
         }
     }
-    all
 }

@@ -76,6 +76,15 @@ pub(crate) fn bytes(value: &Value) -> Result<u64, String> {
     Ok((number * (1_u64 << shift) as f64) as u64)
 }
 
+/// Parses permission bits. YAML has already read a number such as `0440` as octal.
+pub(crate) fn file_mode(value: &Value) -> Result<u32, String> {
+    let mode = match value.as_str() {
+        Some(text) => u32::from_str_radix(text.trim_start_matches("0o"), 8).ok(),
+        None => value.as_u64().and_then(|mode| u32::try_from(mode).ok()),
+    };
+    mode.ok_or_else(|| "expected a mode such as 0440".into())
+}
+
 /// Parses a number of CPUs into millicores.
 pub(crate) fn millicores(value: &Value) -> Result<u64, String> {
     match split_number(&scalar(value)?) {

@@ -1,15 +1,18 @@
 //! Volumes and the mounts of services.
 
+use crate::canonical::clean;
 use crate::findings::Section;
-use crate::syntax::{boolean, scalar};
-use crate::{Findings, Project, Service};
-use serde_json::Value;
+use crate::service::Context;
+use crate::syntax::{boolean, bytes, file_mode, scalar};
+use crate::{Findings, Project, Service, bind_mounts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use synod_jobs::{Job, JobSnapshot, VolumeMount};
+use synod_oci::{Mount, MountSource, VolumeSeed};
 
-/// Options of the short syntax that make no difference to a local volume.
-const NEUTRAL_OPTIONS: [&str; 7] = ["", "rw", "z", "Z", "cached", "consistent", "delegated"];
+/// The length at which the name of an anonymous volume is shortened, and what is then kept of it.
+const NAME_MAX: usize = 64;
+const NAME_KEPT: usize = NAME_MAX - 9;
 /// The finding for `order: start-first` on a service with a volume.
 pub(crate) const STOPS_FIRST: &str = "a service with a volume stops first";
 
@@ -37,37 +40,62 @@ pub(crate) fn declared(
 }
 
 /// Reads a service's `volumes`.
-pub(crate) fn mounts(
-    job_name: &str,
-    service: &mut Section,
-    declared: &BTreeMap<String, String>,
+pub(crate) fn mount(
+    service: &mut Service,
+    section: &mut Section,
+    context: &Context<'_>,
     findings: &mut Findings,
-) -> Vec<VolumeMount> {
-    let (path, mut all) = (service.path_of("volumes"), Vec::new());
-    for entry in service.list("volumes") {
-        let parsed = match entry {
-            Value::String(text) => short_syntax(&text),
-            entry => long_syntax(Section::new(path.clone(), entry, findings), findings),
-        };
-        let Some((source, target)) = findings.check(&path, parsed) else { continue };
-        let target = target.trim_end_matches('/').to_owned();
-        match declared.get(&source) {
-            Some(name) => all.push(VolumeMount { name: name.clone(), path: target }),
-            None if source.is_empty() => {
-                // Its usual purpose is to preserve files of the image.
-                findings.ignore(&path, format!("{target} starts empty, without the image's files"));
-                all.push(anonymous(job_name, &target));
+) {
+    let path = section.path_of("volumes");
+    for entry in section.list("volumes") {
+        let mut entry = Section::new(path.clone(), entry, findings);
+        let mut text = |key: &str| entry.parse(key, findings, scalar).unwrap_or_default();
+        let (kind, source, target) = (text("type"), text("source"), text("target"));
+        let read_only = entry.flag("read_only", findings);
+        match kind.as_str() {
+            "volume" => {
+                let mut options = entry.section("volume", findings);
+                let copies = !options.flag("nocopy", findings);
+                options.finish(&[], findings);
+                let volume = match context.volumes.get(&source) {
+                    Some(name) => VolumeMount { name: name.clone(), path: target.clone() },
+                    None => anonymous(&service.job.name, &target),
+                };
+                if !source.is_empty() && !context.volumes.contains_key(&source) {
+                    findings.refuse(&path, format!("{source} is not declared under `volumes`"));
+                }
+                service.job.volumes.push(volume);
+                if read_only || !copies {
+                    let seed = if copies { VolumeSeed::Image } else { VolumeSeed::Empty };
+                    service.add_mount(Mount { path: target, read_only, source: MountSource::Volume(seed) });
+                }
             }
-            None => findings.refuse(&path, format!("{source} is not declared under `volumes`")),
+            "bind" => {
+                let bind = bind_mounts::Bind { source, target, read_only };
+                bind_mounts::mount(service, bind, &mut entry, context.input, findings);
+            }
+            "tmpfs" => {
+                let mut tmpfs = entry.section("tmpfs", findings);
+                let size = tmpfs.parse("size", findings, bytes).map(|size| format!("size={size}"));
+                let mode = tmpfs.parse("mode", findings, file_mode).map(|mode| format!("mode={mode:o}"));
+                tmpfs.finish(&[], findings);
+                let options = size.into_iter().chain(mode).chain(read_only.then(|| "ro".to_owned()));
+                let source = MountSource::Tmpfs(options.collect());
+                service.add_mount(Mount { path: target, read_only: false, source });
+            }
+            _ => findings.refuse(&path, format!("{target}: expected the type volume, bind or tmpfs")),
         }
+        entry.finish(&["consistency"], findings);
     }
-    all
 }
 
 /// Docker Compose keeps an anonymous volume across updates, so it needs a stable name.
-fn anonymous(job_name: &str, path: &str) -> VolumeMount {
-    let suffix = path.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-    VolumeMount { name: format!("{job_name}{suffix}"), path: path.to_owned() }
+pub(crate) fn anonymous(job_name: &str, path: &str) -> VolumeMount {
+    let mut name = job_name.to_owned() + &path.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+    if name.len() > NAME_MAX {
+        name = format!("{name:.NAME_KEPT$}-{:08x}", synod_base::crc32c(name.as_bytes()));
+    }
+    VolumeMount { name, path: path.to_owned() }
 }
 
 fn is_anonymous(job: &Job, mount: &VolumeMount) -> bool {
@@ -86,7 +114,7 @@ pub fn add_image_volumes(
         let job = &service.job;
         let known = job.image.as_ref().and_then(|image| declared.get(&image.name));
         let mut paths: BTreeSet<String> = match known {
-            Some(paths) => paths.iter().map(|path| absolute(path)).collect(),
+            Some(paths) => paths.iter().map(|path| clean(path)).collect(),
             None => {
                 let stored = view.jobs.get(&job.name).into_iter();
                 let mounts = stored.flat_map(|stored| &stored.record.job.volumes);
@@ -95,17 +123,13 @@ pub fn add_image_volumes(
         };
         // A volume above the path is enough, because nothing else is mounted there.
         paths.retain(|path| !job.volumes.iter().any(|own| Path::new(path).starts_with(&own.path)));
+        let mounts = job.isolation.iter().flat_map(|isolation| &isolation.container.mounts);
+        paths.retain(|path| !mounts.clone().any(|own| Path::new(path).starts_with(&own.path)));
         for path in &paths {
             add_image_volume(service, path, &mut project.findings);
         }
     }
     check_owners(&project.services, &mut project.findings);
-}
-
-/// Normalizes the path of a `VOLUME`, which may be relative or end with a slash.
-fn absolute(path: &str) -> String {
-    let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
-    format!("/{}", parts.join("/"))
 }
 
 fn add_image_volume(service: &mut Service, path: &str, findings: &mut Findings) {
@@ -136,49 +160,12 @@ fn add_image_volume(service: &mut Service, path: &str, findings: &mut Findings) 
         findings.refuse(&at, message);
         return;
     }
-    let message = format!(
-        "{subject} is kept on one node in volume {name}, which starts without the image's files"
-    );
+    let message = format!("{subject} is kept on one node, in volume {name}");
     findings.ignore(&at, message);
     if !job.stop_first {
         job.stop_first = true;
         findings.ignore(&format!("{at}.deploy.update_config.order"), STOPS_FIRST);
     }
-}
-
-fn bind_error(source: &str) -> String {
-    format!(
-        "{source}: bind mounts are not supported; use a named volume, or copy it into the image"
-    )
-}
-
-/// Parses `[SOURCE:]TARGET[:OPTIONS]` into source and target.
-fn short_syntax(text: &str) -> Result<(String, String), String> {
-    let (source, rest) = text.split_once(':').unwrap_or(("", text));
-    let (target, options) = rest.split_once(':').unwrap_or((rest, ""));
-    if source.starts_with(['.', '/', '~']) {
-        return Err(bind_error(source));
-    }
-    match options.split(',').find(|option| !NEUTRAL_OPTIONS.contains(option)) {
-        Some(option) => Err(format!("{target}: the option `{option}` is not supported")),
-        None => Ok((source.to_owned(), target.to_owned())),
-    }
-}
-
-fn long_syntax(mut entry: Section, findings: &mut Findings) -> Result<(String, String), String> {
-    let mut text = |key: &str| entry.parse(key, findings, scalar).unwrap_or_default();
-    let (kind, source, target) = (text("type"), text("source"), text("target"));
-    match kind.as_str() {
-        "volume" => {}
-        "bind" => return Err(bind_error(&source)),
-        _ => return Err(format!("{target}: only `type: volume` is supported")),
-    }
-    if entry.parse("read_only", findings, boolean) == Some(true) {
-        return Err(format!("{target}: read-only volumes are not supported"));
-    }
-    entry.section("volume", findings).finish(&[], findings);
-    entry.finish(&["consistency"], findings);
-    Ok((source, target))
 }
 
 /// Refuses volumes that several containers would share. Each would get its own directory instead.

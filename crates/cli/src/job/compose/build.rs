@@ -1,0 +1,95 @@
+//! Builds an image with the user's Docker or podman, and stores it in the cluster's registry.
+
+use crate::Outcome;
+use std::io::Write;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use synod_compose::Build;
+use synod_jobs_containers::Registry;
+use synod_jobs_placement::format_bytes;
+use synod_oci::Digest;
+use synod_supervisor::note;
+
+/// The programs that can build, in order of preference.
+const ENGINES: [&str; 2] = ["docker", "podman"];
+
+/// Returns the first engine that is in `PATH`.
+pub(super) fn find_engine() -> Option<&'static str> {
+    let path = std::env::var_os("PATH")?;
+    ENGINES.into_iter().find(|name| std::env::split_paths(&path).any(|dir| dir.join(name).is_file()))
+}
+
+/// A private temporary directory, which is removed when this is dropped.
+struct Scratch(PathBuf);
+
+impl Scratch {
+    fn create() -> Outcome<Scratch> {
+        let name = format!("synod-image-{}-{}", std::process::id(), synod_jobs::now_ms());
+        let dir = std::env::temp_dir().join(name);
+        let created = std::fs::DirBuilder::new().mode(0o700).create(&dir);
+        created.map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
+        Ok(Scratch(dir))
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+/// Builds the image `name`. Without a platform in the file, it is built for `platform`, if given.
+fn build(engine: &str, name: &str, build: &Build, platform: Option<&str>) -> Outcome {
+    let mut command = Command::new(engine);
+    command.args(["build", "--tag", name]).args(&build.options);
+    if !build.options.iter().any(|option| option.starts_with("--platform")) {
+        command.args(platform.map(|platform| format!("--platform={platform}")));
+    }
+    command.args(build.args.iter().map(|(name, value)| format!("--build-arg={name}={value}")));
+    let inline = build.dockerfile_inline.as_deref();
+    let file = inline.map(|_| "-").or(build.dockerfile.as_deref());
+    command.args(file.map(|file| format!("--file={file}"))).arg(&build.context);
+    // Standard output is for the plan, which may be JSON.
+    command.stdin(Stdio::piped()).stdout(std::io::stderr());
+    let failed = |e: std::io::Error| format!("cannot run {engine}: {e}");
+    let mut child = command.spawn().map_err(failed)?;
+    if let Some(mut stdin) = child.stdin.take() {
+        // If the engine has already failed, its status says more.
+        let _ = stdin.write_all(inline.unwrap_or_default().as_bytes());
+    }
+    let status = child.wait().map_err(failed)?;
+    if status.success() { Ok(()) } else { Err(format!("`{engine} build` failed ({status})")) }
+}
+
+/// Builds and uploads an image for nodes of these architectures, and returns its digest.
+pub(super) async fn run(
+    engine: &str,
+    registry: &Registry,
+    name: &str,
+    settings: &Build,
+    architectures: &[String],
+) -> Outcome<Digest> {
+    note(&format!("building {name} with {engine}"));
+    let platform = match architectures {
+        [only] if only == std::env::consts::ARCH => None,
+        [only] if only == "x86_64" => Some("linux/amd64"),
+        [only] if only == "aarch64" => Some("linux/arm64"),
+        _ => None,
+    };
+    build(engine, name, settings, platform)?;
+    let scratch = Scratch::create()?;
+    let failed = |e: std::io::Error| format!("cannot run {engine}: {e}");
+    // Without a tag, `docker save` would write all tags of the name.
+    let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
+    let tagged = if has_tag { name.to_owned() } else { format!("{name}:latest") };
+    let mut command = Command::new(engine);
+    let mut child = command.args(["save", &tagged]).stdout(Stdio::piped()).spawn().map_err(failed)?;
+    let mut saved = child.stdout.take().ok_or("the engine has no output")?;
+    let progress = |size| note(&format!("{name}: uploading {}", format_bytes(size)));
+    let pushed = registry.push_saved(name, &mut saved, &scratch.0, &progress).await;
+    // The engine waits until the archive's padding has been read.
+    let _ = std::io::copy(&mut saved, &mut std::io::sink());
+    let status = child.wait().map_err(failed)?;
+    if status.success() { pushed } else { Err(format!("`{engine} save` failed ({status})")) }
+}

@@ -1,0 +1,87 @@
+//! Reads a project's files from the disk.
+
+use super::ComposeArgs;
+use crate::Outcome;
+use std::io::{ErrorKind, Read};
+use std::path::{Path, PathBuf};
+use synod_compose::{FILE_BYTES_MAX, Input, PathKind, Project, Variables};
+use synod_supervisor::note;
+
+/// The names of the files beside which Docker Compose looks for an override file.
+const DEFAULT_STEMS: [&str; 2] = ["compose", "docker-compose"];
+
+/// Reads a text file. Returns `None` if it does not exist.
+fn read_text(path: &Path) -> Outcome<Option<String>> {
+    let file = match std::fs::File::open(path) {
+        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
+        file => file.map_err(|e| e.to_string())?,
+    };
+    let mut bytes = Vec::new();
+    file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(|e| e.to_string())?;
+    if bytes.len() > FILE_BYTES_MAX {
+        return Err(format!("the file is larger than {FILE_BYTES_MAX} bytes"));
+    }
+    String::from_utf8(bytes).map(Some).map_err(|_| "the file is not UTF-8".into())
+}
+
+/// Returns the name and content of each file.
+fn read_all(paths: &[PathBuf]) -> Outcome<Vec<(String, String)>> {
+    let read = |path: &PathBuf| -> Outcome<(String, String)> {
+        let text = read_text(path).and_then(|text| text.ok_or_else(|| "no such file".to_owned()));
+        Ok((path.display().to_string(), text.map_err(|e| format!("{}: {e}", path.display()))?))
+    };
+    paths.iter().map(read).collect()
+}
+
+/// Anything that cannot be looked at counts as a file, so that reading it reports the reason.
+fn path_kind(path: &str) -> PathKind {
+    match std::fs::read_dir(path).map(|mut entries| entries.next()) {
+        Ok(Some(_)) => PathKind::Directory,
+        Ok(None) => PathKind::Empty,
+        Err(e) if e.kind() == ErrorKind::NotFound => PathKind::Empty,
+        Err(_) => PathKind::File,
+    }
+}
+
+fn override_file(file: &Path) -> Option<PathBuf> {
+    file.file_stem().filter(|stem| DEFAULT_STEMS.iter().any(|default| stem == default))?;
+    let candidates = ["override.yml", "override.yaml"].map(|ending| file.with_extension(ending));
+    candidates.into_iter().find(|path| path.exists())
+}
+
+pub(super) fn load(file: &Path, args: &ComposeArgs) -> Outcome<Project> {
+    let mut paths = vec![file.to_owned()];
+    paths.extend(args.overrides.iter().cloned());
+    if paths.len() == 1
+        && !args.no_override
+        && let Some(path) = override_file(file)
+    {
+        note(&format!("also reading {}; --no-override skips it", path.display()));
+        paths.push(path);
+    }
+    let files = read_all(&paths)?;
+    // The directory's name must not be `..`, and a link to the file must not change it.
+    let failed = |e: std::io::Error| format!("{}: {e}", file.display());
+    let mut directory = std::path::absolute(file).map_err(failed)?;
+    directory.pop();
+    if directory.iter().any(|part| part == "..") {
+        directory = directory.canonicalize().map_err(failed)?;
+    }
+    let mut env_paths = args.env_files.clone();
+    if env_paths.is_empty() {
+        env_paths.extend(Some(directory.join(".env")).filter(|path| path.is_file()));
+    }
+    let environment: Variables = std::env::vars_os()
+        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
+        .collect();
+    Ok(synod_compose::read(&Input {
+        files: &files,
+        directory: &directory.to_string_lossy(),
+        project_name: args.project_name.as_deref(),
+        profiles: &args.profiles,
+        environment: &environment,
+        env_files: &read_all(&env_paths)?,
+        read_file: &|path: &str| read_text(Path::new(path)),
+        path_kind: &path_kind,
+    }))
+}

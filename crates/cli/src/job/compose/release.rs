@@ -1,0 +1,157 @@
+//! What a deployment stores besides jobs and images: the content of mounts, secrets and routes.
+
+use super::with_timeout;
+use crate::Outcome;
+use crate::client::{ConnectArgs, routes};
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::path::Path;
+use synod_client::{Client, SessionOptions};
+use synod_compose::{Project, Service, Source, Upload};
+use synod_jobs::{JobError, JobSnapshot};
+use synod_jobs_containers::{Archive, Registry};
+use synod_jobs_placement::format_bytes;
+use synod_supervisor::note;
+
+/// Maximum size of a secret or a config, which is that of the cluster's files, bytes.
+const FILE_BYTES_MAX: u64 = 256 << 10;
+const SESSION_NAME: &str = "synod deploy";
+
+/// What the cluster lacks.
+#[derive(Default)]
+pub(super) struct Pending {
+    /// Archives, by fingerprint.
+    archives: BTreeMap<String, Archive>,
+    /// New values of secrets, by the name of their file.
+    secrets: BTreeMap<String, Vec<u8>>,
+}
+
+fn read_small(source: &Source) -> Outcome<Vec<u8>> {
+    let mut bytes = Vec::new();
+    match source {
+        Source::Text(text) => bytes.extend_from_slice(text.as_bytes()),
+        Source::File(path) => {
+            let file = std::fs::File::open(path);
+            let read = file.and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+            read.map_err(|e| format!("{path}: {e}"))?;
+        }
+    }
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(format!("a secret or config has at most {} KiB", FILE_BYTES_MAX >> 10));
+    }
+    Ok(bytes)
+}
+
+fn pack(upload: &Upload) -> Outcome<Archive> {
+    let packed = match (&upload.source, upload.access) {
+        (Source::File(path), None) => Archive::of_path(Path::new(path)),
+        (source, Some(access)) => Archive::of_bytes(&read_small(source)?, access),
+        (Source::Text(_), None) => return Err("a text needs an owner and a mode".into()),
+    };
+    packed.map_err(|e| e.to_string())
+}
+
+impl Pending {
+    /// Compares the local files with the cluster, and completes the jobs. It changes nothing in the
+    /// cluster. What cannot be deployed is added to the project's refusals.
+    pub async fn find(
+        connect: &ConnectArgs,
+        client: &Client,
+        view: &JobSnapshot,
+        project: &mut Project,
+    ) -> Outcome<Pending> {
+        let mut pending = Pending::default();
+        project.carry_over(view);
+        for service in &mut project.services {
+            let at = format!("services.{}", service.name);
+            for upload in std::mem::take(&mut service.uploads) {
+                match pack(&upload) {
+                    Ok(archive) => pending.add_archive(service, &upload.path, archive, view),
+                    Err(why) => project.findings.refuse(&at, format!("{}: {why}", upload.path)),
+                }
+            }
+            for route in &service.routes {
+                let check = routes::check_route(client, route, &service.job.name, service.wants_certificates);
+                if let Err(why) = with_timeout(connect, async { Ok::<_, JobError>(check.await) }).await? {
+                    project.findings.refuse(&format!("{at}.x-synod.hosts"), why);
+                }
+            }
+        }
+        if !project.secrets.is_empty() {
+            with_timeout(connect, pending.compare_secrets(client, project)).await?;
+        }
+        Ok(pending)
+    }
+
+    fn add_archive(&mut self, service: &mut Service, path: &str, archive: Archive, view: &JobSnapshot) {
+        let fingerprint = archive.content.fingerprint.clone();
+        let content = self.archives.get(&fingerprint).unwrap_or(&archive).content.clone();
+        if service.set_content(path, &content, view) {
+            self.archives.entry(fingerprint).or_insert(archive);
+        }
+    }
+
+    /// A secret that will be written keeps generation 0, so that the plan shows its users as changed.
+    async fn compare_secrets(&mut self, client: &Client, project: &mut Project) -> Result<(), JobError> {
+        let session = client.open_session(SessionOptions::named(SESSION_NAME)).await?;
+        for (name, source) in project.secrets.clone() {
+            let mut refuse = |why: String| project.findings.refuse("secrets", format!("{name}: {why}"));
+            match (session.files().get(&name).await, source.as_ref().map(read_small).transpose()) {
+                (Err(e), _) => refuse(e.to_string()),
+                (_, Err(why)) => refuse(why),
+                (Ok(None), Ok(None)) => {
+                    refuse(format!("it is external; `synod file set {name} --secret` creates it"));
+                }
+                (Ok(stored), Ok(Some(value)))
+                    if stored.as_ref().is_none_or(|stored| stored.contents != value) =>
+                {
+                    self.secrets.insert(name, value);
+                }
+                (Ok(stored), Ok(_)) => {
+                    project.set_generation(&name, stored.map_or(0, |stored| stored.generation));
+                }
+            }
+        }
+        Ok(session.close().await?)
+    }
+
+    /// Stores it all, and records the secrets' new generations in the jobs.
+    pub async fn store(self, connect: &ConnectArgs, client: &Client, project: &mut Project) -> Outcome {
+        if !self.archives.is_empty() {
+            let registry = Registry::discover(client, "").await?;
+            let bytes = self.archives.values().map(|archive| archive.content.size).sum();
+            note(&format!("uploading {} of mounted files", format_bytes(bytes)));
+            for archive in self.archives.values() {
+                registry.upload_content(archive).await?;
+            }
+        }
+        if !self.secrets.is_empty() {
+            with_timeout(connect, write_secrets(client, self.secrets, project)).await?;
+        }
+        for service in &project.services {
+            for route in &service.routes {
+                routes::claim_route(client, route, &service.job.name).await?;
+                if service.wants_certificates {
+                    routes::request_certificate(client, route).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn write_secrets(
+    client: &Client,
+    secrets: BTreeMap<String, Vec<u8>>,
+    project: &mut Project,
+) -> Result<(), JobError> {
+    let session = client.open_session(SessionOptions::named(SESSION_NAME)).await?;
+    for (name, value) in secrets {
+        let (generation, is_sealed) = session.files().set_secret(&name, value).await?;
+        if !is_sealed {
+            note(&format!("{name} is stored in clear text, because the cluster is not sealed"));
+        }
+        project.set_generation(&name, generation);
+    }
+    Ok(session.close().await?)
+}

@@ -1,0 +1,109 @@
+//! Bind mounts. The nodes do not have the user's files, so these become content or volumes.
+
+use crate::canonical::RELATIVE;
+use crate::findings::Section;
+use crate::volumes::anonymous;
+use crate::{Findings, Input, PathKind, Service, Source, Upload};
+use std::path::Path;
+use synod_oci::{Content, Mount, MountSource, VolumeSeed};
+
+/// Files outside the project that are often mounted, and that mean the same on every machine.
+const PORTABLE: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
+
+/// A bind mount, as the file has it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Bind {
+    /// The absolute local path.
+    pub source: String,
+    pub target: String,
+    pub read_only: bool,
+}
+
+/// Adds a bind mount to a service. `entry` has the rest of its settings.
+pub(crate) fn mount(
+    service: &mut Service,
+    mut bind: Bind,
+    entry: &mut Section,
+    input: &Input<'_>,
+    findings: &mut Findings,
+) {
+    let mut options = entry.section("bind", findings);
+    options.take("create_host_path");
+    options.take("selinux");
+    options.finish(&["propagation"], findings);
+    let (at, source, path) = (entry.path.clone(), bind.source.clone(), bind.target.clone());
+    let is_relative = entry.take(RELATIVE).is_some();
+    if !is_relative && !Path::new(&source).starts_with(input.directory) && !PORTABLE.contains(&&*source) {
+        let message = format!(
+            "{source}: the files of a node cannot be mounted; use a named volume, or a path \
+             relative to the Compose file"
+        );
+        return findings.refuse(&at, message);
+    }
+    let content = match ((input.path_kind)(&source), bind.read_only) {
+        (PathKind::Empty, true) => {
+            return findings.refuse(&at, format!("{source} does not exist or is empty"));
+        }
+        (PathKind::Empty, false) => MountSource::Volume(VolumeSeed::Empty),
+        (PathKind::Directory, false) => MountSource::Volume(VolumeSeed::Content(Content::default())),
+        (PathKind::File, false) => {
+            // A copy that could be written would lose its changes at each restart.
+            findings.ignore(&at, format!("{path} is read-only, because it is a single file"));
+            bind.read_only = true;
+            MountSource::Content(Content::default())
+        }
+        (_, true) => MountSource::Content(Content::default()),
+    };
+    let mount = Mount { path: path.clone(), read_only: bind.read_only, source: content };
+    if mount.content().is_some() {
+        service.uploads.push(Upload { path: path.clone(), source: Source::File(source), access: None });
+    }
+    if !bind.read_only {
+        service.job.volumes.push(anonymous(&service.job.name, &path));
+    }
+    service.add_mount(mount);
+    service.binds.push(bind);
+}
+
+/// Decides what becomes of writable directories, once it is known which services run once.
+pub(crate) fn settle(services: &mut [Service], findings: &mut Findings) {
+    let lasting = services.iter().filter(|service| service.job.is_service);
+    let users: Vec<(String, String)> = lasting
+        .flat_map(|service| service.binds.iter().map(|bind| (service.name.clone(), bind.source.clone())))
+        .collect();
+    for service in services {
+        let at = format!("{}.volumes", service.path());
+        for Bind { source, target, .. } in service.binds.clone().iter().filter(|bind| !bind.read_only) {
+            let other = users.iter().find(|(name, path)| *name != service.name && path == source);
+            if !service.job.is_service {
+                if copy_instead_of_volume(service, target) {
+                    findings.ignore(&at, format!("what it writes to {target} is not kept"));
+                }
+            } else if other.is_some() || service.job.count > 1 {
+                let other = other.map_or("its replicas", |(name, _)| name.as_str());
+                let message = format!(
+                    "{source} is writable, and cannot be shared with {other}; add `:ro` if nothing \
+                     writes to it"
+                );
+                findings.refuse(&at, message);
+            } else {
+                let volume = anonymous(&service.job.name, target).name;
+                let message = format!(
+                    "{source} is writable, so it becomes the volume {volume}, and is copied only \
+                     while that is empty; add `:ro` to deploy its changes"
+                );
+                findings.ignore(&at, message);
+            }
+        }
+    }
+}
+
+/// Gives a one-off job a writable copy of a directory with files. Returns whether it has files.
+fn copy_instead_of_volume(service: &mut Service, path: &str) -> bool {
+    let mounts = &mut service.isolation().container.mounts;
+    let found = mounts.iter_mut().find(|mount| mount.path == path && mount.content().is_some());
+    let Some(mount) = found else { return false };
+    mount.source = MountSource::Content(Content::default());
+    service.job.volumes.retain(|volume| volume.path != path);
+    true
+}

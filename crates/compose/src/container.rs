@@ -1,0 +1,68 @@
+//! The settings of a service's process: its entry point, privileges and limits.
+
+use crate::Findings;
+use crate::canonical::clean;
+use crate::findings::Section;
+use crate::service::{assignments, words};
+use crate::syntax::{bytes, scalar};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use synod_oci::{ContainerOptions, Mount, MountSource, Ulimit};
+
+pub(crate) fn options(service: &mut Section, findings: &mut Findings) -> ContainerOptions {
+    let mut options = ContainerOptions {
+        entrypoint: words(service, "entrypoint", findings),
+        working_dir: service.parse("working_dir", findings, scalar).filter(|dir| !dir.is_empty()),
+        read_only: service.flag("read_only", findings),
+        mounts: service.strings("tmpfs", findings).iter().map(|entry| tmpfs(entry)).collect(),
+        cap_drop: capabilities(service, "cap_drop", findings),
+        group_add: service.strings("group_add", findings),
+        shm_size: service.parse("shm_size", findings, bytes).filter(|size| *size > 0),
+        ulimits: service.parse("ulimits", findings, ulimits).unwrap_or_default(),
+        ..ContainerOptions::default()
+    };
+    for name in capabilities(service, "cap_add", findings) {
+        if ContainerOptions::may_add(&name) {
+            options.cap_add.push(name);
+        } else {
+            let message = format!("{name} is not granted, because it gives access to the machine");
+            findings.ignore(&service.path_of("cap_add"), message);
+        }
+    }
+    let sysctls = service.parse("sysctls", findings, assignments).unwrap_or_default();
+    options.sysctls.extend(sysctls.into_iter().map(|(name, value)| (name, value.unwrap_or_default())));
+    let path = service.path_of("security_opt");
+    for option in service.strings("security_opt", findings) {
+        match option.split_once([':', '=']).unwrap_or((&option, "true")) {
+            ("no-new-privileges", value) => options.no_new_privileges = value != "false",
+            ("apparmor", "unconfined") | ("label", "disable") => {}
+            ("seccomp", "unconfined") => findings.ignore(&path, "the seccomp filter stays on"),
+            _ => findings.refuse(&path, format!("{option} is not supported")),
+        }
+    }
+    options
+}
+
+/// Parses `PATH[:OPTIONS]`.
+fn tmpfs(entry: &str) -> Mount {
+    let (path, options) = entry.split_once(':').unwrap_or((entry, ""));
+    let options = options.split(',').filter(|option| !option.is_empty()).map(str::to_owned);
+    Mount { path: clean(path), read_only: false, source: MountSource::Tmpfs(options.collect()) }
+}
+
+fn capabilities(service: &mut Section, key: &str, findings: &mut Findings) -> Vec<String> {
+    let name = |text: String| format!("CAP_{}", text.to_ascii_uppercase().trim_start_matches("CAP_"));
+    service.strings(key, findings).into_iter().map(name).collect()
+}
+
+fn ulimits(value: &Value) -> Result<BTreeMap<String, Ulimit>, String> {
+    let number = |value: &Value| -> Result<i64, String> {
+        scalar(value)?.parse().map_err(|_| "expected a whole number, or `soft` and `hard`".into())
+    };
+    let mut all = BTreeMap::new();
+    for (name, limit) in value.as_object().ok_or("expected a mapping")? {
+        let (soft, hard) = if limit.is_object() { (&limit["soft"], &limit["hard"]) } else { (limit, limit) };
+        all.insert(name.clone(), Ulimit { soft: number(soft)?, hard: number(hard)? });
+    }
+    Ok(all)
+}

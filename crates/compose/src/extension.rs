@@ -1,0 +1,67 @@
+//! A service's `x-synod`: the settings that Docker has no words for, and ignores.
+
+use crate::findings::Section;
+use crate::syntax::{count, duration_ms, port_range, scalar};
+use crate::{Findings, Service};
+use synod_jobs::{DEFAULT_TARGET_REQUESTS, Port, ScalingPolicy};
+
+/// The name of the port that the balancer serves, if the file does not publish it.
+const HTTP_PORT: &str = "http";
+
+pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut Findings) {
+    service.routes = section.strings("hosts", findings);
+    let wanted = section.parse("certificate", findings, |value| match value.as_str() {
+        Some("auto") if service.routes.is_empty() => Err("it needs `hosts`".into()),
+        Some("auto") => Ok(true),
+        _ => Err("expected `auto`".into()),
+    });
+    service.wants_certificates = wanted.is_some();
+    service.job.check_path = section.parse("check_path", findings, scalar);
+    if service.job.check_path.is_some() {
+        let mut hosts = service.routes.iter().filter_map(|route| route.split('/').next());
+        service.job.check.host = hosts.find(|host| *host != "*").map(str::to_owned);
+    }
+    if let Some(priority) = section.parse("priority", findings, count) {
+        service.job.priority = u8::try_from(priority).unwrap_or(u8::MAX);
+    }
+    if let Some(value) = section.take("scaling") {
+        scaling(service, Section::new(section.path_of("scaling"), value, findings), findings);
+    }
+    let port = section.parse("port", findings, |value| Ok(*port_range(&scalar(value)?)?.start()));
+    let job = &service.job;
+    if port.is_some() || !service.routes.is_empty() || job.check_path.is_some() || job.scaling.is_some() {
+        put_served_port_first(service, port);
+    }
+    section.finish(&[], findings);
+}
+
+fn scaling(service: &mut Service, mut section: Section, findings: &mut Findings) {
+    let min = section.parse("min", findings, count).unwrap_or(1);
+    let max = section.parse("max", findings, count).unwrap_or(min);
+    let requests = section.parse("requests", findings, count).unwrap_or(DEFAULT_TARGET_REQUESTS);
+    let latency_ms = section.parse("latency", findings, duration_ms);
+    let latency_ms = latency_ms.map(|ms| u32::try_from(ms).unwrap_or(u32::MAX));
+    section.finish(&[], findings);
+    service.job.count = service.job.count.min(max).max(min);
+    service.job.scaling = Some(ScalingPolicy { min, max, requests, latency_ms, metric: None });
+}
+
+/// Makes the job's first port lead to `target`, by default the first port that all machines reach.
+/// If there is no such port, it adds a dynamic one, which leads to the image's `EXPOSE` by default.
+fn put_served_port_first(service: &mut Service, target: Option<u16>) {
+    let ports = &mut service.job.extras.ports;
+    let isolation = service.job.isolation.get_or_insert_default();
+    let fits = |port: &Port| {
+        let own = isolation.published.get(&port.name);
+        !isolation.addresses.contains_key(&port.name)
+            && own.is_some_and(|own| target.is_none_or(|target| target == *own))
+    };
+    match ports.iter().position(fits) {
+        Some(index) => ports[..=index].rotate_right(1),
+        None => {
+            let private = ports.first().and_then(|port| isolation.published.get(&port.name)).copied();
+            isolation.published.extend(target.or(private).map(|target| (HTTP_PORT.to_owned(), target)));
+            ports.insert(0, Port { name: HTTP_PORT.into(), number: None });
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Completes the jobs with what the deployment uploads, and with what the cluster already has.
+
+use crate::{Project, Service};
+use serde::Serialize;
+use synod_jobs::JobSnapshot;
+use synod_oci::{Content, FileAccess, Mount, MountSource};
+
+/// Where local bytes are.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Source {
+    /// In the file or directory with this absolute path.
+    File(String),
+    /// In the Compose file or in a variable.
+    Text(String),
+}
+
+/// A mount whose content has to be packed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Upload {
+    /// The mount's path in the container.
+    pub path: String,
+    /// What to pack.
+    pub source: Source,
+    /// The owner and mode of a config. A bind mount keeps those of its files.
+    pub access: Option<FileAccess>,
+}
+
+/// Returns the mount at `path` of a job in the cluster.
+fn stored_mount<'a>(view: &'a JobSnapshot, job: &str, path: &str) -> Option<&'a Mount> {
+    let isolation = view.jobs.get(job)?.record.job.isolation.as_ref()?;
+    isolation.container.mounts.iter().find(|mount| mount.path == path)
+}
+
+impl Service {
+    pub(crate) fn add_mount(&mut self, mount: Mount) {
+        self.isolation().container.mounts.push(mount);
+    }
+
+    /// Sets the content of the mount at `path`, and returns whether it has to be uploaded. If the
+    /// cluster's job has the same files there, it keeps its archive, and so does not change.
+    pub fn set_content(&mut self, path: &str, content: &Content, view: &JobSnapshot) -> bool {
+        let stored = stored_mount(view, &self.job.name, path).and_then(Mount::content);
+        let stored = stored.filter(|stored| stored.fingerprint == content.fingerprint);
+        let mounts = self.isolation().container.mounts.iter_mut();
+        for own in mounts.filter(|mount| mount.path == path).filter_map(Mount::content_mut) {
+            own.clone_from(stored.unwrap_or(content));
+        }
+        stored.is_none()
+    }
+
+    /// Keeps the stored seed of each volume that exists, since new files would not reach it.
+    fn keep_seeds(&mut self, view: &JobSnapshot) {
+        let job = &mut self.job;
+        for mount in &mut job.isolation.get_or_insert_default().container.mounts {
+            let volume = job.volumes.iter().find(|volume| volume.path == mount.path);
+            if volume.is_some_and(|volume| view.volumes.contains_key(&(volume.name.clone(), 0)))
+                && self.binds.iter().any(|bind| bind.target == mount.path)
+                && let Some(stored) = stored_mount(view, &job.name, &mount.path)
+                && matches!(stored.source, MountSource::Volume(_))
+            {
+                mount.source = stored.source.clone();
+                self.uploads.retain(|upload| upload.path != mount.path);
+            }
+        }
+    }
+}
+
+impl Project {
+    /// Takes over from the cluster what a deployment must not change: the number of instances of a
+    /// service that scales, and the seeds of volumes that exist.
+    pub fn carry_over(&mut self, view: &JobSnapshot) {
+        for service in &mut self.services {
+            service.keep_seeds(view);
+            if let (Some(scaling), Some(stored)) = (&service.job.scaling, view.jobs.get(&service.job.name)) {
+                service.job.count = scaling.clamp_count(stored.record.job.count);
+            }
+        }
+    }
+
+    /// Records the generation of one of the cluster's files in all jobs that mount it.
+    pub fn set_generation(&mut self, file: &str, current: i64) {
+        for service in &mut self.services {
+            for mount in &mut service.isolation().container.mounts {
+                if let MountSource::File { name, generation, .. } = &mut mount.source
+                    && name == file
+                {
+                    *generation = current;
+                }
+            }
+        }
+    }
+}
