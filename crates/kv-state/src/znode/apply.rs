@@ -183,7 +183,7 @@ impl<S: Store> DryRun<'_, S> {
         let parent_node = self.node(parent)?;
         self.check_acl(parent, perms::CREATE)?;
         let counts = self.counts(parent)?;
-        let path = if sequential {
+        let path = if *sequential {
             let number = format!("{:010}", counts.created as i32);
             join_path(parent, &[name, number.as_bytes()].concat())
         } else {
