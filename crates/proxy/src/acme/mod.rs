@@ -1,0 +1,166 @@
+//! Certificates by ACME, one for each host name, shared by all balancers of a cluster.
+//!
+//! | key or file | content |
+//! |---|---|
+//! | key `synod/acme/host/HOST` | a [`CertificateRecord`]; its existence asks for a certificate |
+//! | key `synod/acme/order/HOST` | nothing; bound to the session of the balancer that is ordering |
+//! | key `synod/acme/challenge/TOKEN` | the answer to an HTTP challenge; bound to the same session |
+//! | secret file `acme/account` | the private key of the cluster's account |
+//! | secret file `acme/certificate/HOST` | the certificate chain and its private key, as PEM |
+//!
+//! **Invariants**
+//! - A certificate stays in use until its successor has been stored, whatever else fails.
+//! - Every balancer answers every challenge, since the CA may ask any of them.
+
+mod protocol;
+mod renewal;
+
+pub use renewal::{AcmeSettings, maintain_certificates};
+
+use crate::body::ResponseBody;
+use crate::fields::Name;
+use crate::message::{Request, Response};
+use crate::route::without_port;
+use bytes::Bytes;
+use http::StatusCode;
+use rustls::ServerConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use synod_diagnose::{CERTIFICATES, CertificateRecord};
+use tokio_rustls::TlsAcceptor;
+
+/// The directory of Let's Encrypt, the default certificate authority.
+pub const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
+/// The path at which a CA asks for the answer to a challenge; the token follows.
+const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
+const HOST_MAX: usize = 253;
+
+/// Returns the key of the record for a route's host, or why no CA would certify that host.
+pub fn certificate_key(route: &str) -> Result<String, String> {
+    let host = without_port(route.split('/').next().unwrap_or_default()).to_ascii_lowercase();
+    let is_label = |label: &str| {
+        !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+    };
+    let is_address = host.parse::<std::net::IpAddr>().is_ok();
+    if host.len() > HOST_MAX || !host.contains('.') || !host.split('.').all(is_label) || is_address {
+        return Err(format!("{host:?} cannot get a certificate: expected a name such as shop.example.com"));
+    }
+    Ok(format!("{CERTIFICATES}{host}"))
+}
+
+/// Returns the name of the cluster's file with a host's certificate and private key.
+pub fn certificate_file(host: &str) -> String {
+    format!("acme/certificate/{host}")
+}
+
+/// A certificate that is ready for handshakes.
+#[derive(Debug)]
+struct Loaded {
+    key: Arc<CertifiedKey>,
+    not_before: i64,
+    not_after: i64,
+}
+
+impl Loaded {
+    fn parse(pem: &[u8]) -> Result<Loaded, String> {
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+        let chain = chain.map_err(|e| format!("invalid certificate: {e}"))?;
+        let leaf = chain.first().ok_or("there is no certificate")?;
+        let (_, leaf) = x509_parser::parse_x509_certificate(leaf)
+            .map_err(|e| format!("invalid certificate: {e}"))?;
+        let validity = leaf.validity();
+        let (not_before, not_after) = (validity.not_before.timestamp(), validity.not_after.timestamp());
+        let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| "there is no private key")?;
+        let key = CertifiedKey::from_der(chain.clone(), key, &synod_tls::provider());
+        Ok(Loaded { key: Arc::new(key.map_err(|e| e.to_string())?), not_before, not_after })
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    records: BTreeMap<String, CertificateRecord>,
+    /// Each host's certificate, with the generation in the record when it was read.
+    loaded: BTreeMap<String, (i64, Loaded)>,
+    /// The answers to challenges, by token.
+    challenges: BTreeMap<String, Bytes>,
+}
+
+/// This balancer's copy of the cluster's certificates and challenges.
+#[derive(Debug, Default)]
+pub(crate) struct Certificates {
+    state: RwLock<State>,
+    /// The port of the HTTPS listener, once there is one.
+    pub https_port: OnceLock<u16>,
+}
+
+impl Certificates {
+    fn read(&self) -> RwLockReadGuard<'_, State> {
+        self.state.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, State> {
+        self.state.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the record of each host.
+    pub fn records(&self) -> BTreeMap<String, CertificateRecord> {
+        self.read().records.clone()
+    }
+
+    /// Returns an acceptor that presents the certificate of the name that a client asks for.
+    pub fn acceptor(self: &Arc<Self>) -> io::Result<TlsAcceptor> {
+        let mut config = ServerConfig::builder_with_provider(Arc::new(synod_tls::provider()))
+            .with_safe_default_protocol_versions()
+            .map_err(io::Error::other)?
+            .with_no_client_auth()
+            .with_cert_resolver(self.clone());
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        Ok(TlsAcceptor::from(Arc::new(config)))
+    }
+
+    /// Answers a plain HTTP request if it is a challenge, or if its host has a certificate.
+    pub fn intercept(&self, request: &Request) -> Option<(Response, ResponseBody)> {
+        let (https_port, state) = (self.https_port.get()?, self.read());
+        let token = request.path().strip_prefix(CHALLENGE_PATH);
+        if let Some(answer) = token.and_then(|token| state.challenges.get(token)) {
+            return Some((Response::new(StatusCode::OK), ResponseBody::Text(answer.clone())));
+        }
+        let authority = request.authority.as_deref().or_else(|| request.fields.text(Name::Host))?;
+        let host = without_port(authority).to_ascii_lowercase();
+        if !state.loaded.contains_key(&host) || !request.target.starts_with('/') {
+            return None;
+        }
+        // Who reaches HTTP at its default port reaches HTTPS at its own, also through NAT.
+        let has_port = host.len() < authority.len() && !authority.ends_with(":80");
+        let port = if has_port { format!(":{https_port}") } else { String::new() };
+        let mut response = Response::new(StatusCode::PERMANENT_REDIRECT);
+        response.fields.add(Name::Location, format!("https://{host}{port}{}", request.target));
+        Some((response, ResponseBody::Text(Bytes::new())))
+    }
+}
+
+impl ResolvesServerCert for Certificates {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let host = hello.server_name()?.to_ascii_lowercase();
+        self.read().loaded.get(&host).map(|(_, loaded)| loaded.key.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_public_names_can_get_a_certificate() {
+        let key = certificate_key("Shop.example.com:8080/api");
+        assert_eq!(key.as_deref(), Ok("synod/acme/host/shop.example.com"));
+        for route in ["*", "*/api", "localhost", "192.0.2.1", "[::1]:80", "a..b", "a_b.example"] {
+            assert!(certificate_key(route).is_err(), "{route}");
+        }
+    }
+}

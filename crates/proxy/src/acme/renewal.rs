@@ -1,0 +1,256 @@
+//! Follows the cluster's certificates, and orders those that are due.
+
+use super::protocol::{Account, Http, generate_account_key};
+use super::{Certificates, Loaded, certificate_file};
+use crate::Catalog;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use synod_client::{Change, Client, Condition, Entry, Error, Session, SessionOptions};
+use synod_diagnose::{CERTIFICATES, CertificateRecord};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+const PREFIX: &str = "synod/acme/";
+const ORDERS: &str = "synod/acme/order/";
+const CHALLENGES: &str = "synod/acme/challenge/";
+const ACCOUNT_FILE: &str = "acme/account";
+
+/// How soon another balancer takes over the order of one that has died.
+const SESSION_TTL: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay after the cluster has refused or not answered a request.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The time that the other balancers get to learn the answer to a challenge.
+const PROPAGATION_DELAY: Duration = Duration::from_secs(1);
+const ORDER_TIMEOUT: Duration = Duration::from_secs(180);
+/// How often a new certificate is offered to a cluster that is changing its leader.
+const STORE_ATTEMPTS: usize = 5;
+/// The longest error that is stored, in characters.
+const ERROR_MAX: usize = 500;
+
+type Entries = BTreeMap<Bytes, Entry>;
+
+/// The certificate authority that a balancer orders from.
+pub struct AcmeSettings {
+    directory: String,
+    email: Option<String>,
+    http: Http,
+}
+
+impl AcmeSettings {
+    /// `ca_file` has the certificates that the directory's server is verified with, by default the
+    /// system's. Nothing is contacted until a host needs a certificate.
+    pub fn new(directory: String, email: Option<String>, ca_file: Option<&Path>) -> Result<AcmeSettings, String> {
+        if !directory.starts_with("https://") {
+            return Err(format!("the ACME directory {directory:?} must begin with https://"));
+        }
+        Ok(AcmeSettings { directory, email, http: Http::new(ca_file)? })
+    }
+}
+
+fn now() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64
+}
+
+/// Returns the entries below a prefix, by the rest of their keys.
+fn below<'a>(entries: &'a Entries, prefix: &str) -> Vec<(&'a str, &'a Entry)> {
+    let mut found = Vec::new();
+    for (key, entry) in entries {
+        let rest = std::str::from_utf8(key).ok().and_then(|key| key.strip_prefix(prefix));
+        found.extend(rest.map(|rest| (rest, entry)));
+    }
+    found
+}
+
+fn decode(entry: &Entry) -> CertificateRecord {
+    serde_json::from_slice(&entry.value).unwrap_or_default()
+}
+
+fn put_record(host: &str, record: &CertificateRecord) -> Change {
+    let value = serde_json::to_vec(record).unwrap_or_default();
+    Change::Put(format!("{CERTIFICATES}{host}"), value.into(), 0)
+}
+
+/// Sessions are short, so that the file cache of a dead balancer rarely delays a write.
+async fn open_session(client: &Client) -> Result<Session, Error> {
+    client.open_session(SessionOptions { ttl: SESSION_TTL, ..SessionOptions::named("acme") }).await
+}
+
+/// Keeps the catalog's certificates current for as long as the future is polled. While the cluster
+/// is unreachable, the last ones stay in use.
+pub async fn maintain_certificates(catalog: &Catalog, client: &Client, settings: &AcmeSettings) {
+    let (store, (sender, entries)) = (&*catalog.certificates, watch::channel(Entries::new()));
+    tokio::select! {
+        () = follow(store, client, &sender) => {}
+        () = load_forever(store, client, entries.clone()) => {}
+        () = order_forever(client, settings, entries) => {}
+    }
+}
+
+async fn follow(store: &Certificates, client: &Client, sender: &watch::Sender<Entries>) {
+    let (mut mirror, mut has_warned) = (client.mirror(PREFIX), false);
+    loop {
+        if let Err(e) = mirror.changed().await {
+            if matches!(e, Error::Refused(_)) && !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!(target: "synod::proxy", key = PREFIX, error = %e, "cannot watch certificates");
+            }
+            sleep(CHECK_INTERVAL).await;
+            continue;
+        }
+        has_warned = false;
+        apply(store, mirror.entries());
+        sender.send_replace(mirror.entries().clone());
+    }
+}
+
+fn apply(store: &Certificates, entries: &Entries) {
+    let records = below(entries, CERTIFICATES).into_iter();
+    let records: BTreeMap<_, _> = records.map(|(host, entry)| (host.to_owned(), decode(entry))).collect();
+    let challenges = below(entries, CHALLENGES).into_iter();
+    let mut state = store.write();
+    state.challenges = challenges.map(|(token, entry)| (token.to_owned(), entry.value.clone())).collect();
+    state.loaded.retain(|host, _| records.contains_key(host));
+    state.records = records;
+}
+
+async fn load_forever(store: &Certificates, client: &Client, mut entries: watch::Receiver<Entries>) {
+    loop {
+        let current = entries.borrow_and_update().clone();
+        let mut is_complete = true;
+        for (host, entry) in below(&current, CERTIFICATES) {
+            let have = store.read().loaded.get(host).map(|(generation, _)| *generation);
+            let generation = decode(entry).generation;
+            if generation != 0
+                && have != Some(generation)
+                && let Err(error) = load(store, client, host, entry).await
+            {
+                tracing::warn!(target: "synod::proxy", host, error, "cannot load a certificate");
+                is_complete = false;
+            }
+        }
+        if !is_complete {
+            sleep(RETRY_DELAY).await;
+        } else if entries.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn load(store: &Certificates, client: &Client, host: &str, entry: &Entry) -> Result<(), String> {
+    let session = open_session(client).await.map_err(|e| e.to_string())?;
+    let file = session.files().get(&certificate_file(host)).await;
+    let _ = session.close().await;
+    let Some(file) = file.map_err(|e| e.to_string())? else {
+        // Somebody has deleted the file, so order a new certificate.
+        let unchanged = Condition::Modified(format!("{CERTIFICATES}{host}"), entry.modified);
+        let reset = put_record(host, &CertificateRecord { retry_at: now(), ..CertificateRecord::default() });
+        return client.write_if(vec![unchanged], vec![reset], None).await.map(drop).map_err(|e| e.to_string());
+    };
+    let loaded = (decode(entry).generation, Loaded::parse(&file.contents)?);
+    let mut state = store.write();
+    if state.records.contains_key(host) {
+        state.loaded.insert(host.to_owned(), loaded);
+    }
+    Ok(())
+}
+
+async fn order_forever(client: &Client, settings: &AcmeSettings, entries: watch::Receiver<Entries>) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let current = entries.borrow().clone();
+        for (host, entry) in below(&current, CERTIFICATES) {
+            let is_taken = current.contains_key(format!("{ORDERS}{host}").as_bytes());
+            if !is_taken
+                && decode(entry).due_at() <= now()
+                && let Err(e) = try_order(client, settings, host, entry).await
+            {
+                tracing::warn!(target: "synod::proxy", host, error = %e, "cannot record a certificate order");
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+/// Orders a certificate and records the outcome, unless another balancer was first.
+async fn try_order(client: &Client, settings: &AcmeSettings, host: &str, entry: &Entry) -> Result<(), Error> {
+    let (record_key, order_key) = (format!("{CERTIFICATES}{host}"), format!("{ORDERS}{host}"));
+    let session = open_session(client).await?;
+    let is_first = vec![
+        Condition::Modified(record_key.clone(), entry.modified),
+        Condition::Created(order_key.clone(), 0),
+    ];
+    let claim = Change::Put(order_key.clone(), Bytes::new(), session.id());
+    if let Some(claimed) = client.write_if(is_first, vec![claim], None).await? {
+        tracing::info!(target: "synod::proxy", host, "ordering a certificate");
+        let outcome = timeout(ORDER_TIMEOUT, order(client, &session, settings, host)).await;
+        let outcome = outcome.unwrap_or_else(|_| Err("the CA did not complete it in time".into()));
+        let record = outcome.unwrap_or_else(|error| {
+            let error: String = error.replace(char::is_control, " ").chars().take(ERROR_MAX).collect();
+            tracing::warn!(target: "synod::proxy", host, error, "cannot obtain a certificate");
+            decode(entry).failed(error, now())
+        });
+        let is_current =
+            vec![Condition::Created(record_key, entry.created), Condition::Created(order_key, claimed)];
+        client.write_if(is_current, vec![put_record(host, &record)], None).await?;
+    }
+    session.close().await
+}
+
+async fn account_key(session: &Session) -> Result<Vec<u8>, String> {
+    let failed = |e: Error| format!("the cluster's file {ACCOUNT_FILE}: {e}");
+    if let Some(file) = session.files().get(ACCOUNT_FILE).await.map_err(failed)? {
+        return Ok(file.contents.to_vec());
+    }
+    let key = generate_account_key()?;
+    session.files().set_secret(ACCOUNT_FILE, key.clone()).await.map_err(failed)?;
+    Ok(key)
+}
+
+/// Obtains and stores a certificate, and returns the host's new record.
+async fn order(
+    client: &Client,
+    session: &Session,
+    settings: &AcmeSettings,
+    host: &str,
+) -> Result<CertificateRecord, String> {
+    let AcmeSettings { directory, email, http } = settings;
+    let key = account_key(session).await?;
+    let mut account = Account::open(http.clone(), directory, &key, email.as_deref()).await?;
+    let (order, challenge) = account.order(host).await?;
+    if let Some(challenge) = challenge {
+        let key = format!("{CHALLENGES}{}", challenge.token);
+        client.put(&key, challenge.answer.clone(), session.id()).await.map_err(|e| e.to_string())?;
+        sleep(PROPAGATION_DELAY).await;
+        account.validate(&order, &challenge).await?;
+    }
+    let pem = account.finalize(&order).await?;
+    let Loaded { not_before, not_after, .. } = Loaded::parse(pem.as_bytes())?;
+    let generation = store(session, host, pem).await?;
+    let record = CertificateRecord { generation, not_before, not_after, ..CertificateRecord::default() };
+    if record.due_at() <= now() {
+        // Without a delay, this would order certificates until the CA's limit is reached.
+        return Ok(record.failed("the new certificate is already due; check the clock".into(), now()));
+    }
+    Ok(record)
+}
+
+/// Writes a certificate's file, and returns its generation. CAs issue only a few a week.
+async fn store(session: &Session, host: &str, pem: String) -> Result<i64, String> {
+    let (file, mut attempts) = (certificate_file(host), 0);
+    loop {
+        attempts += 1;
+        match session.files().set_secret(&file, pem.clone()).await {
+            Ok((generation, true)) => return Ok(generation),
+            Ok((generation, false)) => {
+                tracing::warn!(target: "synod::proxy", file, "the cluster is not sealed, so a private key is stored in clear text");
+                return Ok(generation);
+            }
+            Err(Error::Unavailable(_) | Error::Cached(_)) if attempts < STORE_ATTEMPTS => {
+                sleep(CHECK_INTERVAL).await;
+            }
+            Err(e) => return Err(format!("the cluster's file {file}: {e}")),
+        }
+    }
+}
