@@ -33,6 +33,7 @@ mod remote_write;
 mod rules;
 mod scrape;
 mod storage;
+mod traces;
 mod transport;
 
 pub use api::fanout::Peer;
@@ -47,4 +48,5 @@ pub use scrape::exposition::{ExpositionError, MetricMetadata, SampleLine, parse}
 pub use scrape::manager::ClusterContext;
 pub use scrape::targets::{Health, INTERVAL, NODE, Target, TargetStatus};
 pub use storage::disk_guard::DiskUsageFn;
+pub use traces::TRACE_PATHS;
 pub use transport::client::Client;

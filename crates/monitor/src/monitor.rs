@@ -14,6 +14,7 @@ use crate::scrape::targets::{TargetKey, TargetStatus};
 use crate::storage::disk_guard::{DiskGuard, IngestLevel};
 use crate::storage::persistence::{self, Storage};
 use crate::storage::rejections::explain_rejection;
+use crate::traces::{self, Traces};
 use crate::transport::client::Client;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -116,6 +117,7 @@ pub(crate) struct Shared {
     gateway: Gateway,
     delta_sums: DeltaSums,
     pub reports: Ledgers,
+    pub traces: Traces,
     node: String,
     peers: Arc<dyn Fn() -> Vec<Peer> + Send + Sync>,
     peer_backoffs: PeerBackoffs,
@@ -173,6 +175,7 @@ impl Monitor {
             gateway: Gateway::default(),
             delta_sums: DeltaSums::default(),
             reports: Ledgers::default(),
+            traces: Traces::default(),
             node: cluster.node.clone(),
             metrics: MonitorMetrics::default(),
             peers: cluster.peers.clone(),
@@ -214,6 +217,7 @@ impl Monitor {
         tokio::spawn(manager::manage(monitor.clone(), cluster));
         tokio::spawn(gateway::append_loop(monitor.clone()));
         tokio::spawn(reports::expire_loop(monitor.clone()));
+        tokio::spawn(traces::report_loop(monitor.clone()));
         tokio::spawn(remote_write::manage(monitor.clone()));
         Ok(monitor)
     }

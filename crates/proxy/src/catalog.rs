@@ -1,5 +1,6 @@
 //! The service table, as last read from the registry.
 
+use crate::callers::Callers;
 use crate::dns::host_cache::HostCache;
 use crate::error::ProxyError;
 use crate::metrics::FrontendCounters;
@@ -41,6 +42,15 @@ fn first_index() -> u64 {
 
 type Services = BTreeMap<String, Arc<Service>>;
 
+/// Where a request goes.
+pub(crate) struct Resolved {
+    pub service: Arc<Service>,
+    /// The length of the path prefix that selected the service.
+    pub prefix: usize,
+    /// The pattern of the route that selected it, or an empty string.
+    pub route: String,
+}
+
 /// The services that a proxy sends requests to.
 pub struct Catalog {
     pub(crate) settings: Settings,
@@ -48,6 +58,7 @@ pub struct Catalog {
     pub(crate) frontend: Arc<FrontendCounters>,
     pub(crate) traces: TraceStore,
     pub(crate) requests: Arc<RequestSeries>,
+    pub(crate) callers: Callers,
     services: RwLock<Arc<Services>>,
     /// Lowercase to original name, for services with capitals: host names are case-insensitive.
     capitalized: RwLock<BTreeMap<String, String>>,
@@ -95,6 +106,7 @@ impl Catalog {
             latest: Mutex::default(),
             hosts: HostCache::default(),
             requests: Arc::new(RequestSeries::new(&settings)),
+            callers: Callers::new(),
             settings,
             clock: Clock::start(),
             frontend: Arc::default(),
@@ -370,7 +382,7 @@ impl Catalog {
         &self,
         host: Option<&str>,
         path: &str,
-    ) -> Result<(Arc<Service>, usize), ProxyError> {
+    ) -> Result<Resolved, ProxyError> {
         // Caches store a 404, so it must not mean "not loaded yet".
         if !self.has_rules.load(Ordering::Acquire) {
             return Err(ProxyError::no_table("the routes are not loaded yet"));
@@ -378,27 +390,23 @@ impl Catalog {
         let found = self.rules().find(without_port(host.unwrap_or_default()), path);
         let (pattern, RouteMatch { service, prefix }) = found.ok_or_else(ProxyError::no_route)?;
         let found = self.services().get(&service).cloned();
-        Ok((found.ok_or_else(|| ProxyError::dangling_route(&pattern, &service))?, prefix))
+        let service = found.ok_or_else(|| ProxyError::dangling_route(&pattern, &service))?;
+        Ok(Resolved { service, prefix, route: pattern })
     }
 
-    /// Returns a request's service and the length of the path prefix that selected it.
-    pub(crate) fn find(
-        &self,
-        host: Option<&str>,
-        path: &str,
-    ) -> Result<(Arc<Service>, usize), ProxyError> {
+    /// Returns a request's service.
+    pub(crate) fn find(&self, host: Option<&str>, path: &str) -> Result<Resolved, ProxyError> {
         let services = self.services();
-        let found = match &self.settings.service {
-            Some(name) => Ok(RouteMatch { service: name.clone(), prefix: 0 }),
-            None => {
-                let set = self.rules().find(without_port(host.unwrap_or_default()), path);
-                let named = || self.route(&services, host, path);
-                set.map_or_else(named, |(_, route)| Ok(route))
-            }
+        let (route, found) = match &self.settings.service {
+            Some(name) => (String::new(), Ok(RouteMatch { service: name.clone(), prefix: 0 })),
+            None => match self.rules().find(without_port(host.unwrap_or_default()), path) {
+                Some((pattern, found)) => (pattern, Ok(found)),
+                None => (String::new(), self.route(&services, host, path)),
+            },
         };
         let named = match found {
             Ok(RouteMatch { service, prefix }) => match services.get(&service) {
-                Some(found) => return Ok((found.clone(), prefix)),
+                Some(found) => return Ok(Resolved { service: found.clone(), prefix, route }),
                 None => Some(service),
             },
             Err(named) => named,
@@ -406,12 +414,8 @@ impl Catalog {
         if let RegistryState::Unknown(why) = self.state() {
             return Err(ProxyError::no_table(&why));
         }
-        let rules = self.rules();
-        let by_route = rules.find(without_port(host.unwrap_or_default()), path);
-        if let (None, Some((pattern, _)), Some(service)) =
-            (&self.settings.service, by_route, &named)
-        {
-            return Err(ProxyError::dangling_route(&pattern, service));
+        if let Some(service) = named.as_ref().filter(|_| !route.is_empty()) {
+            return Err(ProxyError::dangling_route(&route, service));
         }
         let known: Vec<String> = services.keys().cloned().collect();
         Err(ProxyError::no_service(named.as_deref(), &known))

@@ -1,5 +1,6 @@
 //! Activity tracking and timeouts for client connections.
 
+use crate::callers::CallerSlot;
 use crate::listen::Audience;
 use crate::metrics::FrontendCounters;
 use crate::settings::{Clock, Timeouts, to_millis};
@@ -18,6 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 pub(crate) struct ClientConnection {
     /// Client address, as forwarded to instances.
     pub name: String,
+    pub caller: CallerSlot,
     clock: Clock,
     /// HTTP/2 multiplexes requests and has its own pings.
     http2: bool,
@@ -51,6 +53,7 @@ impl ClientConnection {
             clock,
             http2,
             audience,
+            caller: CallerSlot::default(),
             in_flight: AtomicU32::new(0),
             waiting: AtomicU32::new(0),
             last_activity: AtomicU64::new(clock.now().0),

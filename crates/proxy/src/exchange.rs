@@ -1,7 +1,7 @@
 //! Forwards one request to a service and returns the response.
 
 use crate::body::{RequestBody, ResponseBody, ResponseStream, UpstreamBody};
-use crate::catalog::{Catalog, RegistryState};
+use crate::catalog::{Catalog, RegistryState, Resolved};
 use crate::downstream::ClientConnection;
 use crate::error::ProxyError;
 use crate::fields::Name;
@@ -38,12 +38,13 @@ pub(crate) async fn exchange(
     let mut open = catalog.traces.begin(start_trace(catalog, &mut request));
     let trace = &mut open.trace;
     let (service, result) = match resolve_service(catalog, client.audience, &mut request).await {
-        Ok((service, prefix)) => {
+        Ok(Resolved { service, prefix, route }) => {
             service.name.clone_into(&mut trace.service);
             // A gRPC path is the method name, so strip nothing.
             let prefix = if grpc { 0 } else { prefix };
             let to = Destination { catalog, client, service: &service, prefix, interim_to };
-            let mut record = RequestRecord::new(&service.unassigned);
+            let caller = catalog.callers.identify(&client.caller).await;
+            let mut record = catalog.requests.record(&service.unassigned, caller, &route);
             let result = to.forward(&mut request, body, trace, &mut record).await;
             record.finish(match &result {
                 Ok((response, _)) => response.status,
@@ -98,12 +99,12 @@ fn start_trace(catalog: &Catalog, request: &mut Request) -> RequestTrace {
     RequestTrace::new(id, &request.method, host, request.path())
 }
 
-/// Returns a request's service and the length of the path prefix that selected it.
+/// Validates a request and returns its service.
 async fn resolve_service(
     catalog: &Catalog,
     audience: Audience,
     request: &mut Request,
-) -> Result<(Arc<Service>, usize), ProxyError> {
+) -> Result<Resolved, ProxyError> {
     headers::validate(request)?;
     headers::apply_max_forwards(request)?;
     let (host, path) = (request.fields.text(Name::Host), request.path());
@@ -181,7 +182,7 @@ pub(crate) async fn find_service(
     catalog: &Catalog,
     host: Option<&str>,
     path: &str,
-) -> Result<(Arc<Service>, usize), ProxyError> {
+) -> Result<Resolved, ProxyError> {
     let found = catalog.find(host, path);
     if found.is_ok() || !matches!(catalog.state(), RegistryState::Unknown(_)) {
         return found;

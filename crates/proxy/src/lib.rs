@@ -16,6 +16,7 @@
 
 mod admin;
 mod body;
+mod callers;
 mod catalog;
 mod consul;
 mod dns;

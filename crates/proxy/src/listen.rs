@@ -162,6 +162,8 @@ async fn serve(
     mut stop: watch::Receiver<bool>,
 ) {
     let _ = stream.set_nodelay(true);
+    let finds_caller = catalog.settings.record && !catalog.settings.proxy_protocol;
+    let own_address = finds_caller.then(|| stream.local_addr().ok()).flatten();
     let (counters, timeouts) = (catalog.frontend.clone(), catalog.settings.timeouts);
     counters.connections.inc();
     let held = counters.clone();
@@ -195,6 +197,9 @@ async fn serve(
     let client = ClientConnection::new(from.ip(), http2, secure, audience, catalog.clock);
     if catalog.settings.tcp {
         return proxy_tcp(ClientStream { stream, client, counters }, &catalog).await;
+    }
+    if let Some(own_address) = own_address.filter(|_| audience == Audience::Internal) {
+        client.caller.set_addresses(from, own_address);
     }
     let watched = ClientStream { stream, client: client.clone(), counters };
     if http2 {

@@ -20,12 +20,6 @@ impl StatusCounters {
     }
 }
 
-/// Upper bounds of the latency buckets, in microseconds.
-pub(crate) const BOUNDS_US: [u64; 14] = [
-    500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
-    2_500_000, 10_000_000, 60_000_000,
-];
-
 /// Frontend (client-side) counters.
 #[derive(Default)]
 pub(crate) struct FrontendCounters {

@@ -1,87 +1,154 @@
-//! Request counts and latency by service and instance, which the proxy reports to the cluster.
+//! Request counts and latency by service, instance, caller and route, which the proxy reports to the
+//! cluster.
 //!
-//! Labels come from the registry and never from a request, so clients cannot create series.
+//! Labels come from the registry, the routes and the scheduler, and never from a request, so clients
+//! cannot create series.
 
 use crate::admin::exposition::escape_label;
-use crate::metrics::BOUNDS_US;
 use crate::settings::Settings;
 use crate::upstream::service::micros;
 use http::StatusCode;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
-use synod_metrics::{Counter, Family, Format, Histogram, MetricsPage, counter, histogram};
+use synod_metrics::requests::{BOUNDS_US, CLASSES, FAMILIES, LATENCY, REQUESTS, class_of};
+use synod_metrics::{Counter, Format, Histogram, MetricsPage};
 
 /// Maximum rows. Each instance has one, and so does each service.
 const ROWS_MAX: usize = 1_000;
+/// Maximum sources of all rows together. Further requests are counted without caller and route.
+const SOURCES_MAX: usize = 500;
+/// Maximum bytes of a route's pattern in a label.
+const ROUTE_BYTES_MAX: usize = 100;
+/// How long a source is reported after its last request.
+const SOURCE_RETENTION: Duration = Duration::from_secs(600);
 /// How long an instance's row outlives it, so that its last requests are reported.
 const INSTANCE_RETENTION: Duration = Duration::from_secs(10);
 /// How long a service's row outlives its last instance, or the last request that failed for lack
 /// of one.
 const SERVICE_RETENTION: Duration = Duration::from_secs(600);
 
-const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
-/// The index of `4xx`, which includes the requests whose client gave up.
-const CLIENT_ERROR: usize = 3;
+/// nginx's status for a client that gave up.
+const CLIENT_CLOSED_REQUEST: u16 = 499;
 
-const REQUESTS: &str = "synod_service_requests_total";
-const LATENCY: &str = "synod_service_request_seconds";
-const METRICS: &[Family] = &[
-    counter(REQUESTS, "Requests to a service, by instance and status class."),
-    histogram(LATENCY, "Time until an instance began to respond."),
-];
+/// The counters of one label set.
+struct Counts {
+    /// In the order of [`CLASSES`]. Every request here has a status.
+    classes: [Counter; CLASSES.len() - 1],
+    latency: Histogram,
+}
+
+impl Counts {
+    fn new() -> Counts {
+        Counts { classes: Default::default(), latency: Histogram::with_bounds(&BOUNDS_US) }
+    }
+
+    fn add(&self, status: u16, latency_us: Option<u64>) {
+        self.classes[class_of(status)].inc();
+        if let Some(us) = latency_us {
+            self.latency.observe_us(us);
+        }
+    }
+}
+
+/// The requests of a row that came from one caller by one route.
+struct Source {
+    counts: Arc<Counts>,
+    /// The number of requests at the last report, and when it last changed.
+    reported: (u64, Instant),
+}
 
 /// The counters of one row.
 pub(crate) struct RequestCounters {
-    classes: [Counter; CLASSES.len()],
-    latency: Histogram,
+    /// The requests that have no source.
+    plain: Arc<Counts>,
+    /// Sorted by caller and route.
+    sources: RwLock<Vec<((String, String), Source)>>,
 }
 
 impl RequestCounters {
     fn new() -> Arc<RequestCounters> {
-        let latency = Histogram::with_bounds(&BOUNDS_US);
-        Arc::new(RequestCounters { classes: Default::default(), latency })
+        Arc::new(RequestCounters { plain: Arc::new(Counts::new()), sources: RwLock::default() })
     }
-}
 
-/// Returns an index into [`CLASSES`]. Statuses above 599 count as server errors.
-fn class_of(status: StatusCode) -> usize {
-    usize::from(status.as_u16() / 100).clamp(1, CLASSES.len()) - 1
+    /// Drops the idle sources, and returns the labels and counters of the others.
+    fn live_sources(&self, now: Instant) -> Vec<(String, Arc<Counts>)> {
+        let mut live = Vec::new();
+        let mut sources = self.sources.write().unwrap_or_else(PoisonError::into_inner);
+        sources.retain_mut(|((caller, route), source)| {
+            let total = source.counts.classes.iter().map(Counter::get).sum::<u64>();
+            if total != source.reported.0 {
+                source.reported = (total, now);
+            }
+            let is_live = now.saturating_duration_since(source.reported.1) <= SOURCE_RETENTION;
+            if is_live {
+                let (caller, route) = (escape_label(caller), escape_label(route));
+                let labels = format!("caller=\"{caller}\",route=\"{route}\"");
+                live.push((labels, source.counts.clone()));
+            }
+            is_live
+        });
+        live
+    }
 }
 
 /// Counts one client request when dropped, however many instances were tried.
 pub(crate) struct RequestRecord<'a> {
+    series: &'a RequestSeries,
     unassigned: &'a RequestCounters,
+    /// The caller and the route. Either may be empty.
+    source: (&'a str, &'a str),
     /// The instance tried last, and since when.
     attempt: Option<(Arc<RequestCounters>, Instant)>,
-    class: usize,
+    status: u16,
 }
 
-impl<'a> RequestRecord<'a> {
-    /// Starts a record that goes to `unassigned` unless an instance is tried.
-    pub fn new(unassigned: &'a RequestCounters) -> RequestRecord<'a> {
-        RequestRecord { unassigned, attempt: None, class: CLIENT_ERROR }
-    }
-
+impl RequestRecord<'_> {
     /// Attributes the request to this instance.
     pub fn start_attempt(&mut self, instance: &Arc<RequestCounters>, started: Instant) {
-        self.attempt = Some((instance.clone(), started));
+        if self.series.is_enabled {
+            self.attempt = Some((instance.clone(), started));
+        }
     }
 
     /// Counts the request with the status that its client gets.
     pub fn finish(mut self, status: StatusCode) {
-        self.class = class_of(status);
+        self.status = status.as_u16();
+    }
+
+    fn count_in(&self, row: &RequestCounters, latency_us: Option<u64>) {
+        if self.source == ("", "") {
+            return row.plain.add(self.status, latency_us);
+        }
+        let find = |sources: &[((String, String), Source)]| {
+            sources.binary_search_by(|((caller, route), _)| (&**caller, &**route).cmp(&self.source))
+        };
+        let sources = row.sources.read().unwrap_or_else(PoisonError::into_inner);
+        if let Ok(index) = find(&sources) {
+            return sources[index].1.counts.add(self.status, latency_us);
+        }
+        drop(sources);
+        let has_room = |count: usize| (count < SOURCES_MAX).then_some(count + 1);
+        if self.series.sources.fetch_update(Relaxed, Relaxed, has_room).is_err() {
+            return row.plain.add(self.status, latency_us);
+        }
+        let mut sources = row.sources.write().unwrap_or_else(PoisonError::into_inner);
+        let (Ok(index) | Err(index)) = find(&sources).inspect_err(|index| {
+            let key = (self.source.0.to_owned(), self.source.1.to_owned());
+            let source = Source { counts: Arc::new(Counts::new()), reported: (0, Instant::now()) };
+            sources.insert(*index, (key, source));
+        });
+        sources[index].1.counts.add(self.status, latency_us);
     }
 }
 
 impl Drop for RequestRecord<'_> {
     fn drop(&mut self) {
         match &self.attempt {
-            Some((instance, started)) => {
-                instance.classes[self.class].inc();
-                instance.latency.observe_us(micros(*started));
-            }
-            None => self.unassigned.classes[self.class].inc(),
+            Some((instance, started)) => self.count_in(instance, Some(micros(*started))),
+            None if self.series.is_enabled => self.count_in(self.unassigned, None),
+            None => {}
         }
     }
 }
@@ -100,14 +167,28 @@ pub(crate) struct RequestSeries {
     rows: Mutex<Rows>,
     /// The only service that the proxy serves, if any.
     only: Option<String>,
-    /// Whether the proxy carries raw connections, and so sees no requests.
-    is_tcp: bool,
+    /// A proxy that carries raw connections sees no requests.
+    is_enabled: bool,
+    /// The number of sources, as of the last report and those added since.
+    sources: AtomicUsize,
 }
 
 impl RequestSeries {
     pub fn new(settings: &Settings) -> RequestSeries {
-        let only = settings.service.clone();
-        RequestSeries { rows: Mutex::default(), only, is_tcp: settings.tcp }
+        let (only, is_enabled) = (settings.service.clone(), settings.record && !settings.tcp);
+        RequestSeries { rows: Mutex::default(), only, is_enabled, sources: AtomicUsize::new(0) }
+    }
+
+    /// Starts a record that goes to `unassigned` unless an instance is tried.
+    pub fn record<'a>(
+        &'a self,
+        unassigned: &'a RequestCounters,
+        caller: &'a str,
+        route: &'a str,
+    ) -> RequestRecord<'a> {
+        let source = (caller, &route[..route.floor_char_boundary(ROUTE_BYTES_MAX)]);
+        let status = CLIENT_CLOSED_REQUEST;
+        RequestRecord { series: self, unassigned, source, attempt: None, status }
     }
 
     fn lock(&self) -> MutexGuard<'_, Rows> {
@@ -116,7 +197,7 @@ impl RequestSeries {
 
     /// Returns a row's counters. An instance that restarts under the same name continues them.
     pub fn counters(&self, service: &str, instance: &str) -> Arc<RequestCounters> {
-        if self.is_tcp || self.only.as_ref().is_some_and(|only| only != service) {
+        if !self.is_enabled || self.only.as_ref().is_some_and(|only| only != service) {
             return RequestCounters::new();
         }
         let (key, mut rows) = ((service.to_owned(), instance.to_owned()), self.lock());
@@ -137,14 +218,14 @@ impl RequestSeries {
     /// Counts a request for a service that has lost all its instances. Ignores unknown names.
     pub fn record_unregistered(&self, service: &str, status: StatusCode) {
         if let Some(row) = self.lock().get_mut(&(service.to_owned(), String::new())) {
-            row.counters.classes[class_of(status)].inc();
+            row.counters.plain.add(status.as_u16(), None);
             row.used = Instant::now();
         }
     }
 
     /// Drops the rows that have expired, and renders the others in the Prometheus text format.
     pub fn render(&self, now: Instant) -> String {
-        let mut all = Vec::new();
+        let (mut all, mut sources) = (Vec::new(), 0);
         self.lock().retain(|(service, instance), row| {
             if Arc::strong_count(&row.counters) > 1 {
                 row.used = now;
@@ -155,15 +236,20 @@ impl RequestSeries {
             if is_live {
                 let (service, task) = (escape_label(service), escape_label(instance));
                 let labels = format!("service=\"{service}\",task=\"{task}\"");
-                all.push((labels, is_instance, row.counters.clone()));
+                for (source, counts) in row.counters.live_sources(now) {
+                    all.push((format!("{labels},{source}"), is_instance, counts));
+                    sources += 1;
+                }
+                all.push((labels, is_instance, row.counters.plain.clone()));
             }
             is_live
         });
+        self.sources.store(sources, Relaxed);
         if all.is_empty() {
             return String::new();
         }
         let mut page = MetricsPage::new(Format::Text);
-        page.describe(METRICS);
+        page.describe(FAMILIES);
         // Zeros are reported too, because `rate` does not see the first value of a new series.
         let mut requests = Vec::new();
         for (labels, _, counters) in &all {
@@ -194,21 +280,35 @@ mod tests {
         let series = RequestSeries::new(&Settings::default());
         let [unassigned, a, b] = ["", "a", "b"].map(|name| series.counters("web", name));
         let now = Instant::now();
-        let mut retried = RequestRecord::new(&unassigned);
+        let mut retried = series.record(&unassigned, "", "");
         retried.start_attempt(&a, now);
         retried.start_attempt(&b, now);
         retried.finish(StatusCode::OK);
-        let mut abandoned = RequestRecord::new(&unassigned);
+        let mut abandoned = series.record(&unassigned, "", "");
         abandoned.start_attempt(&a, now);
         drop(abandoned);
-        RequestRecord::new(&unassigned).finish(StatusCode::SERVICE_UNAVAILABLE);
+        series.record(&unassigned, "", "").finish(StatusCode::SERVICE_UNAVAILABLE);
         let expected = [
             "{service=web,task=,code_class=5xx} 1",
             "{service=web,task=a,code_class=4xx} 1",
             "{service=web,task=b,code_class=2xx} 1",
         ];
         assert_eq!(counts(&series, now), expected);
-        assert_eq!([unassigned, a, b].map(|row| row.latency.snapshot().1), [0, 1, 1]);
+        assert_eq!([unassigned, a, b].map(|row| row.plain.latency.snapshot().1), [0, 1, 1]);
+    }
+
+    #[test]
+    fn requests_beyond_the_limit_of_sources_are_counted_without_one() {
+        let series = RequestSeries::new(&Settings::default());
+        let row = series.counters("web", "");
+        for caller in (0..SOURCES_MAX + 2).chain([0]) {
+            series.record(&row, &format!("job{caller}"), "a/b").finish(StatusCode::OK);
+        }
+        let all = counts(&series, Instant::now());
+        assert_eq!(all[0], "{service=web,task=,caller=job0,route=a/b,code_class=2xx} 2");
+        assert_eq!(all[SOURCES_MAX..], ["{service=web,task=,code_class=2xx} 2"]);
+        assert_eq!(counts(&series, Instant::now() + 2 * SOURCE_RETENTION).len(), 1);
+        assert_eq!(series.sources.load(Relaxed), 0);
     }
 
     #[test]

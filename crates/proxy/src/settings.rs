@@ -25,6 +25,8 @@ pub struct Settings {
     pub tls: Option<Arc<Tls>>,
     /// Requires a PROXY protocol header from another load balancer on each connection.
     pub proxy_protocol: bool,
+    /// Records the request series of services.
+    pub record: bool,
     /// DNS domain, as in `web.service.DOMAIN`.
     pub domain: String,
     /// Datacenter names accepted from Consul clients. The first is the one reported.
@@ -52,6 +54,7 @@ impl Default for Settings {
             timeouts: Timeouts::default(),
             tls: None,
             proxy_protocol: false,
+            record: true,
             domain: "synod".into(),
             // `dc1` is Consul's default.
             datacenters: vec!["synod".into(), "dc1".into()],

@@ -41,7 +41,7 @@ async fn try_proxy_tcp(
     client: &ClientConnection,
     catalog: &Catalog,
 ) -> Result<(), ProxyError> {
-    let (service, _) = find_service(catalog, None, "").await?;
+    let service = find_service(catalog, None, "").await?.service;
     let visit = service.admit().map_err(|refusal| pick_error(&service, refusal))?;
     let key = client.hash_key();
     let mut attempts = Vec::new();

@@ -8,6 +8,7 @@ pub mod config;
 mod console_actions;
 mod consul;
 mod consul_registrar;
+mod deployed_targets;
 mod etcd_command;
 mod etcd_log_format;
 pub mod job_agent;

@@ -39,6 +39,7 @@ pub fn permission(request: &Request) -> RequiredAccess {
     match path {
         "/-/healthy" | "/-/ready" => RequiredAccess::Public,
         "/api/v1/write" | "/api/v1/otlp/v1/metrics" => RequiredAccess::WRITE_SERIES,
+        _ if synod_monitor::TRACE_PATHS.contains(&path) => RequiredAccess::WRITE_SERIES,
         _ if below("/metrics/job") => RequiredAccess::WRITE_SERIES,
         _ if below("/api/v1/admin/") => RequiredAccess::Root,
         "/federate" | "/graph" => RequiredAccess::READ_SERIES,
@@ -97,12 +98,13 @@ pub fn start(settings: &Settings, handle: &MemberHandle) -> Outcome<Option<Monit
     own.rules = rules(settings)?;
     let interval = Duration::from_millis(settings.monitor_scrape_ms);
     let (looks, registered, others) = (handle.clone(), handle.clone(), handle.clone());
-    let data = settings.data_dir.clone();
+    let (data, deployed) = (settings.data_dir.clone(), handle.clone());
     let environment = ClusterContext {
         node: settings.name.clone(),
         job: members_job(settings, interval),
         members: Arc::new(move || members(&looks, interval)),
         registry: Arc::new(move |service| instances(&registered, service)),
+        deployed: Arc::new(move || crate::deployed_targets::list(&deployed)),
         peers: Arc::new(move || peers(&others)),
         disk: Arc::new(move || synod_kv_runtime::machine::disk(&data)),
     };

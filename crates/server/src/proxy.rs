@@ -74,6 +74,9 @@ pub struct ProxyArgs {
     /// load balancer passes the client's address
     #[arg(long)]
     proxy_protocol: bool,
+    /// Do not record the requests and latency of services in the cluster's series
+    #[arg(long)]
+    no_record: bool,
     /// Address for /metrics, the status page at /, and service discovery for Prometheus and Consul
     /// clients [default: 127.0.0.1:8404, if available]
     #[arg(long, value_name = "HOST:PORT")]
@@ -167,6 +170,7 @@ async fn serve(args: ProxyArgs) -> Outcome {
         timeouts: Timeouts { wait: Duration::from_millis(args.wait.into()), ..Timeouts::default() },
         tls: own.map(Tls::open).transpose()?,
         proxy_protocol: args.proxy_protocol,
+        record: !args.no_record,
         domain: args.dns_domain,
         datacenters: args.datacenter.map_or(Settings::default().datacenters, |own| vec![own]),
     });

@@ -49,10 +49,11 @@ fn resource_values(used: &TaskResources) -> [f64; 6] {
 
 /// Registers the endpoints that accept reports.
 pub(crate) fn route(router: &mut Router, monitor: &Monitor) {
-    for kind in [ReportKind::Requests, ReportKind::Tasks] {
+    for kind in ReportKind::ALL {
         let permission: fn(&Request) -> RequiredAccess = match kind {
             ReportKind::Requests => |_| RequiredAccess::REPORT_REQUESTS,
-            ReportKind::Tasks => |_| RequiredAccess::REPORT_TASKS,
+            ReportKind::Tasks | ReportKind::Logs => |_| RequiredAccess::REPORT_TASKS,
+            ReportKind::Traces => |_| RequiredAccess::WRITE_SERIES,
         };
         let monitor = monitor.clone();
         router.route(kind.path(), permission, move |request: Request, _: Caller| {

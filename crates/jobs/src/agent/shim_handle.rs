@@ -48,6 +48,8 @@ impl ShimHandle {
         // when nodes are killed by name, so they can still stop their tasks.
         let mut command = Command::new("/proc/self/exe");
         command.arg0(PROCESS_NAME).args(arguments).process_group(0);
+        // A balancer tells by this directory which job a process belongs to.
+        command.current_dir(dir);
         // Shims outlive the node, so they must not hold its log pipe open.
         command.stdin(OwnedFd::from(listener)).stdout(Stdio::null()).stderr(Stdio::null());
         let pid = Pid::from_child(&command.spawn()?).as_raw_pid();

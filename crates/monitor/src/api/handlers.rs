@@ -37,11 +37,15 @@ const TRUNCATED: &str = "results truncated due to limit";
 
 impl Monitor {
     /// Path prefixes served by the monitoring API.
-    pub const PATHS: [&str; 5] = ["/api/v1/", "/-/", "/federate", "/graph", "/metrics/job"];
+    pub const PATHS: [&str; 6] =
+        ["/api/v1/", "/v1/traces", "/-/", "/federate", "/graph", "/metrics/job"];
 
     /// Handles a request to the monitoring API. The work runs on the blocking thread pool because
     /// queries can be slow.
     pub async fn handle(&self, mut request: Request<Bytes>) -> Response<Bytes> {
+        if let Some(response) = self.forward_traces(&request).await {
+            return response;
+        }
         let (monitor, started) = (self.clone(), Instant::now());
         // If the client disconnects, this future and the guard are dropped, which cancels the
         // query.
@@ -128,6 +132,7 @@ impl Monitor {
             "/api/v1/write" => return ingest::write(self, request),
             "/api/v1/read" => return remote_read::handle(self, request),
             "/api/v1/otlp/v1/metrics" => return ingest::otlp::handle(self, request),
+            "/v1/traces" | "/api/v1/otlp/v1/traces" => return self.receive_traces(request),
             // Alerts link to Prometheus's graph page, so redirect it to the query API.
             "/graph" => {
                 let form = Params::from_request(request, &[]);
@@ -164,6 +169,7 @@ impl Monitor {
             "/api/v1/series" => return self.series_api(form),
             "/api/v1/metadata" => return self.metadata_api(form),
             "/api/v1/query_exemplars" => return self.exemplars_api(path, form),
+            "/api/v1/traces" => return self.traces_api(path, form),
             "/api/v1/metrics" => return self.pushed_groups(path, form),
             "/api/v1/labels" => {
                 return self.labels_api(path, form, None, |l| {
@@ -476,7 +482,7 @@ fn not_found(path: &str) -> ApiError {
 }
 
 /// Percent-encodes a URL query parameter.
-fn url_encode(text: &str) -> String {
+pub(crate) fn url_encode(text: &str) -> String {
     percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 

@@ -15,7 +15,8 @@ pub(crate) fn allowed_methods(path: &str) -> Option<&'static [Method]> {
     let methods: &[Method] = match path {
         "/-/healthy" | "/-/ready" => &[Method::GET, Method::HEAD],
         "/-/reload" => &[Method::POST, Method::PUT],
-        "/federate" | "/graph" => READ,
+        "/federate" | "/graph" | "/api/v1/traces" => READ,
+        "/v1/traces" | "/api/v1/otlp/v1/traces" => &[Method::POST],
         _ if path.starts_with("/metrics/job") => &[Method::PUT, Method::POST, Method::DELETE],
         _ => match path.strip_prefix("/api/v1/")? {
             "write" | "read" | "otlp/v1/metrics" => &[Method::POST],
@@ -35,7 +36,7 @@ pub(crate) fn allowed_methods(path: &str) -> Option<&'static [Method]> {
     Some(methods)
 }
 
-/// Builds a 405 response with an `GrantPermission` header.
+/// Builds a 405 response with an `Allow` header.
 pub(crate) fn not_allowed(allowed: &[Method]) -> Response<Bytes> {
     let text = "Method Not Allowed\n".to_owned();
     let mut response =

@@ -6,10 +6,10 @@ pub(crate) mod gateway;
 pub(crate) mod histogram;
 pub(crate) mod otlp;
 mod otlp_exponential;
-mod otlp_json;
+pub(crate) mod otlp_json;
 mod otlp_names;
 mod otlp_size;
-mod otlp_wire;
+pub(crate) mod otlp_wire;
 pub(crate) mod reports;
 pub(crate) mod wire;
 

@@ -9,7 +9,7 @@
 
 use crate::api::json::format_float;
 use crate::api::request_limits::{check_protobuf, check_text};
-use crate::compression::{BODY_BYTES_MAX, decode_body};
+use crate::compression::{BODY_BYTES_MAX, BodyError, decode_body};
 use crate::config::{OtlpConfig, OtlpNaming};
 use crate::ingest::otlp_exponential::{ExponentialPoint, to_native};
 use crate::ingest::otlp_json;
@@ -47,12 +47,25 @@ const UNAVAILABLE: i32 = 14;
 /// Data point flag for "no recorded value", which becomes a staleness marker.
 const NO_VALUE: u32 = 1;
 
-/// Handles `POST /api/v1/otlp/v1/metrics`. Responses, including errors, use the request's encoding.
+/// Handles `POST /api/v1/otlp/v1/metrics`.
 pub(crate) fn handle(monitor: &Monitor, request: &Request<Bytes>) -> Response<Bytes> {
+    serve(monitor, request, "rejectedDataPoints", |body, json| export(monitor, body, json))
+}
+
+/// Passes the decoded body of an OTLP request to `ingest`, with whether it is JSON. Responses,
+/// including errors, use the request's encoding. `rejected` is the JSON name of a partial success's
+/// count.
+pub(crate) fn serve(
+    monitor: &Monitor,
+    request: &Request<Bytes>,
+    rejected: &str,
+    ingest: impl FnOnce(&[u8], bool) -> Result<Option<PartialSuccess>, BodyError>,
+) -> Response<Bytes> {
     let kind = request.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
     let json = kind.is_some_and(|k| k.starts_with("application/json"));
-    let (status, body) = match export(monitor, request, kind, json) {
-        Ok(partial) if json => (StatusCode::OK, Bytes::from(partial_json(partial))),
+    let ingested = checked_body(monitor, request, kind, json).and_then(|body| ingest(&body, json));
+    let (status, body) = match ingested {
+        Ok(partial) if json => (StatusCode::OK, Bytes::from(partial_json(partial, rejected))),
         Ok(partial_success) => {
             (StatusCode::OK, ExportResponse { partial_success }.encode_to_vec().into())
         }
@@ -74,13 +87,13 @@ pub(crate) fn handle(monitor: &Monitor, request: &Request<Bytes>) -> Response<By
     response.body(body).unwrap_or_default()
 }
 
-/// Ingests a request. Returns a partial success if any points were rejected.
-fn export(
+/// Returns the decompressed body, if it is within the limits.
+fn checked_body(
     monitor: &Monitor,
     request: &Request<Bytes>,
     kind: Option<&str>,
     json: bool,
-) -> Result<Option<PartialSuccess>, (StatusCode, String)> {
+) -> Result<Bytes, BodyError> {
     if !json && kind.is_some_and(|k| !k.starts_with("application/x-protobuf")) {
         let reason = format!(
             "unsupported content type {kind:?}: use application/x-protobuf or application/json"
@@ -94,10 +107,15 @@ fn export(
     } else {
         check_protobuf(&body)?
     }
+    Ok(body)
+}
+
+/// Ingests a request. Returns a partial success if any points were rejected.
+fn export(monitor: &Monitor, body: &[u8], json: bool) -> Result<Option<PartialSuccess>, BodyError> {
     let exported = if json {
-        otlp_json::read(&body)
+        otlp_json::read(body)
     } else {
-        ExportRequest::decode(&*body).map_err(|e| e.to_string())
+        ExportRequest::decode(body).map_err(|e| e.to_string())
     };
     let exported = exported.map_err(|reason| (StatusCode::BAD_REQUEST, reason))?;
     let mut reservation = Reservation::default();
@@ -115,10 +133,10 @@ fn export(
     }
 }
 
-fn partial_json(partial: Option<PartialSuccess>) -> String {
+fn partial_json(partial: Option<PartialSuccess>, rejected: &str) -> String {
     let Some(partial) = partial else { return "{}".into() };
     serde_json::json!({"partialSuccess": {
-        "rejectedDataPoints": partial.rejected_data_points.to_string(),
+        rejected: partial.rejected_data_points.to_string(),
         "errorMessage": partial.error_message,
     }})
     .to_string()

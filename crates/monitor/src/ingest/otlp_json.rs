@@ -9,14 +9,14 @@ use super::otlp_wire::{
 };
 use serde_json::Value as Json;
 
-type Parsed<T> = Result<T, String>;
+pub(crate) type Parsed<T> = Result<T, String>;
 
 pub(super) fn read(body: &[u8]) -> Parsed<ExportRequest> {
     let json: Json = serde_json::from_slice(body).map_err(|e| format!("JSON: {e}"))?;
     Ok(ExportRequest { resource_metrics: list(&json, "resourceMetrics", resource_metrics)? })
 }
 
-fn list<T>(of: &Json, name: &str, one: impl Fn(&Json) -> Parsed<T>) -> Parsed<Vec<T>> {
+pub(crate) fn list<T>(of: &Json, name: &str, one: impl Fn(&Json) -> Parsed<T>) -> Parsed<Vec<T>> {
     match of.get(name) {
         None | Some(Json::Null) => Ok(Vec::new()),
         Some(Json::Array(all)) => all.iter().map(one).collect(),
@@ -24,7 +24,7 @@ fn list<T>(of: &Json, name: &str, one: impl Fn(&Json) -> Parsed<T>) -> Parsed<Ve
     }
 }
 
-fn string(of: &Json, name: &str) -> Parsed<String> {
+pub(crate) fn string(of: &Json, name: &str) -> Parsed<String> {
     match of.get(name) {
         None | Some(Json::Null) => Ok(String::new()),
         Some(Json::String(text)) => Ok(text.clone()),
@@ -32,7 +32,7 @@ fn string(of: &Json, name: &str) -> Parsed<String> {
     }
 }
 
-fn integer<T: std::str::FromStr>(of: &Json, name: &str) -> Parsed<Option<T>> {
+pub(crate) fn integer<T: std::str::FromStr>(of: &Json, name: &str) -> Parsed<Option<T>> {
     let bad = || format!("{name} is not an integer in the valid range");
     match of.get(name) {
         None | Some(Json::Null) => Ok(None),
@@ -93,7 +93,7 @@ fn scope_of(json: &Json) -> Parsed<Scope> {
     Ok(Scope { name, version, attributes: attributes(json)? })
 }
 
-fn attributes(json: &Json) -> Parsed<Vec<KeyValue>> {
+pub(crate) fn attributes(json: &Json) -> Parsed<Vec<KeyValue>> {
     list(json, "attributes", key_value)
 }
 
@@ -182,7 +182,7 @@ fn exemplar(json: &Json) -> Parsed<PointExemplar> {
 }
 
 /// Parses a trace or span ID, which OTLP/JSON encodes as hex instead of base64.
-fn id(json: &Json, name: &str) -> Parsed<Vec<u8>> {
+pub(crate) fn id(json: &Json, name: &str) -> Parsed<Vec<u8>> {
     let text = string(json, name)?;
     let byte = |pair: &[u8]| {
         let digits = std::str::from_utf8(pair).ok().filter(|_| pair.len() == 2);

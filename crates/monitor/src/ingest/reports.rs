@@ -9,17 +9,18 @@ use crate::monitor::{Monitor, held, now_ms};
 use crate::scrape::exposition::{SampleLine, parse, parse_labels};
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
+use synod_metrics::requests::REQUESTS;
 use synod_promql::{Labels, NAME, STALE};
 use synod_tsdb::SeriesId;
 
 /// Maximum size of a report in bytes.
 pub const REPORT_BYTES_MAX: usize = 8 << 20;
 /// Maximum samples in a report.
-const SAMPLES_MAX: usize = 25_000;
+const SAMPLES_MAX: usize = 35_000;
 /// Maximum distinct series of each kind within `SERIES_WINDOW`, which is about as long as a series
 /// stays in memory. Short-lived tasks therefore cannot crowd out the node's other series.
 const SERIES_MAX: usize = 40_000;
@@ -39,16 +40,26 @@ const RELAY_RESPONSE_MAX: usize = 64 << 10;
 pub enum ReportKind {
     /// The requests that a balancer has forwarded.
     Requests,
-    /// The resources that a node's tasks use.
+    /// A node's machine, what its tasks use, and the calls that its containers make.
     Tasks,
+    /// The lines that a node's services log.
+    Logs,
+    /// The requests that a node has seen in traces.
+    Traces,
 }
 
 impl ReportKind {
+    /// All kinds.
+    pub const ALL: [ReportKind; 4] =
+        [ReportKind::Requests, ReportKind::Tasks, ReportKind::Logs, ReportKind::Traces];
+
     /// Returns the HTTP path that accepts such reports.
     pub fn path(self) -> &'static str {
         match self {
             ReportKind::Requests => "/synod/series/requests",
             ReportKind::Tasks => "/synod/series/tasks",
+            ReportKind::Logs => "/synod/series/logs",
+            ReportKind::Traces => "/synod/series/traces",
         }
     }
 
@@ -56,17 +67,20 @@ impl ReportKind {
     fn sender_label(self) -> &'static str {
         match self {
             ReportKind::Requests => "balancer",
-            ReportKind::Tasks => "node",
+            ReportKind::Tasks | ReportKind::Logs => "node",
+            ReportKind::Traces => "collector",
         }
     }
 
     /// Returns whether a metric belongs to this kind. Senders need no right to push series, so they
     /// must not be able to write any others.
     fn includes(self, metric: &str) -> bool {
-        match self {
-            ReportKind::Requests => metric.starts_with("synod_service_request"),
-            ReportKind::Tasks => metric.starts_with("synod_task_"),
-        }
+        let prefixes: &[&str] = match self {
+            ReportKind::Requests | ReportKind::Traces => &["synod_service_request"],
+            ReportKind::Tasks => &["synod_task_", "synod_worker_", "synod_service_request"],
+            ReportKind::Logs => &["synod_service_log_"],
+        };
+        prefixes.iter().any(|prefix| metric.starts_with(*prefix))
     }
 }
 
@@ -166,7 +180,11 @@ impl<'a> Report<'a> {
 struct Sender {
     position: (u64, u64),
     received: Instant,
+    /// The timestamp of its samples.
+    stored_ms: i64,
     series: HashSet<SeriesId>,
+    /// The services for which it has counted a request.
+    called: BTreeSet<String>,
 }
 
 /// The senders and series of one kind of report.
@@ -223,7 +241,7 @@ impl Ledger {
 
 /// One ledger for each [`ReportKind`].
 #[derive(Default)]
-pub(crate) struct Ledgers([Mutex<Ledger>; 2]);
+pub(crate) struct Ledgers([Mutex<Ledger>; ReportKind::ALL.len()]);
 
 impl Monitor {
     /// Stores a report and relays it to the other nodes. The caller checks permissions.
@@ -271,20 +289,39 @@ impl Monitor {
         // Held until the samples are appended, so that reports are stored in order.
         let mut ledger = held(&self.0.reports.0[kind as usize]);
         ledger.check_sender(envelope)?;
-        let now = Instant::now();
+        let (now, stored_ms) = (Instant::now(), now_ms());
         let mut samples: Vec<(SeriesId, f64)> = Vec::with_capacity(report.samples.len());
+        let (mut zeros, mut called) = (Vec::new(), BTreeSet::new());
         for (labels, value) in &report.samples {
-            if ledger.admit(labels, now) {
-                samples.extend(self.series(labels).ok().map(|id| (id, *value)));
-            } else {
-                self.metrics().series_rejected.inc();
+            if *value > 0.0 && labels.get(NAME) == REQUESTS {
+                called.insert(labels.get("service").to_owned());
             }
+            let known = ledger.recent.len();
+            if !ledger.admit(labels, now) {
+                self.metrics().series_rejected.inc();
+                continue;
+            }
+            // After a restart, the head knows more series than the ledger.
+            let is_new = ledger.recent.len() > known && self.head().find(labels).is_none();
+            let Ok(id) = self.series(labels) else { continue };
+            samples.push((id, *value));
+            if is_new && is_counter(labels.get(NAME)) {
+                zeros.push((id, 0.0));
+            }
+        }
+        // `rate` does not see a series' first value, but a new counter was 0 at the last report.
+        let last = ledger.senders.get(&envelope.sender);
+        if let Some(last) = last.filter(|last| last.position.0 == envelope.position.0)
+            && last.stored_ms < stored_ms
+        {
+            self.append(last.stored_ms, &zeros);
         }
         let acquired: Vec<SeriesId> = samples.iter().map(|(id, _)| *id).collect();
         let series = acquired.iter().copied().collect();
-        let sender = Sender { position: envelope.position, received: now, series };
+        let sender =
+            Sender { position: envelope.position, received: now, stored_ms, series, called };
         samples.extend(ledger.replace(&envelope.sender, sender).into_iter().map(|id| (id, STALE)));
-        self.append(now_ms(), &samples);
+        self.append(stored_ms, &samples);
         drop(ledger);
         self.release(&acquired);
         for (keyword, name, text) in report.metadata {
@@ -294,6 +331,16 @@ impl Monitor {
             0 => Ok(()),
             count => Err(ReportError::TooManySeries(count)),
         }
+    }
+
+    /// Returns the services whose requests a balancer or a container's relay counts.
+    pub(crate) fn services_with_reported_requests(&self) -> BTreeSet<String> {
+        let mut all = BTreeSet::new();
+        for kind in [ReportKind::Requests, ReportKind::Tasks] {
+            let ledger = held(&self.0.reports.0[kind as usize]);
+            all.extend(ledger.senders.values().flat_map(|sender| sender.called.iter().cloned()));
+        }
+        all
     }
 
     /// Sends a report to the other nodes, without waiting or retrying: the next one replaces it.
@@ -313,6 +360,10 @@ impl Monitor {
             });
         }
     }
+}
+
+fn is_counter(metric: &str) -> bool {
+    ["_total", "_bucket", "_sum", "_count"].iter().any(|suffix| metric.ends_with(*suffix))
 }
 
 /// Marks the series of silent senders stale.
@@ -364,6 +415,8 @@ mod tests {
         let sender = |series: &[SeriesId]| Sender {
             position: (7, 2),
             received: now,
+            stored_ms: 0,
+            called: BTreeSet::new(),
             series: series.iter().copied().collect(),
         };
         assert!(ledger.replace("n1", sender(&[a, b])).is_empty());

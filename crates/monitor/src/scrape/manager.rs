@@ -5,9 +5,9 @@ use crate::compression::decode_body;
 use crate::config::Job;
 use crate::monitor::{Monitor, Targets, now_ms};
 use crate::scrape::discovery::{Discoverer, Registry};
-use crate::scrape::protobuf;
 use crate::scrape::scraper::{ScrapedPage, Scraper};
 use crate::scrape::targets::{Health, Target, TargetKey, TargetStatus};
+use crate::scrape::{deployed, protobuf};
 use crate::storage::disk_guard::DiskUsageFn;
 use crate::transport::client::Client;
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime};
 use synod_promql::Labels;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 
@@ -40,6 +41,8 @@ pub struct ClusterContext {
     pub members: Arc<dyn Fn() -> Vec<Labels> + Send + Sync>,
     /// The cluster's service registry.
     pub registry: Registry,
+    /// Returns the labels of each deployed instance that may serve metrics. It may block.
+    pub deployed: Arc<dyn Fn() -> Vec<Labels> + Send + Sync>,
     /// Returns the other nodes, to which queries fan out.
     pub peers: Arc<dyn Fn() -> Vec<Peer> + Send + Sync>,
     /// Reports the usage of the data disk.
@@ -54,6 +57,7 @@ impl ClusterContext {
             job: Job::new("synod", Duration::from_secs(1)),
             members: Arc::new(Vec::new),
             registry: Arc::new(|_| Ok(Vec::new())),
+            deployed: Arc::new(Vec::new),
             peers: Arc::new(Vec::new),
             disk: Arc::new(|| None),
         }
@@ -67,11 +71,19 @@ const CERT_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 /// down.
 type SharedClient = Arc<RwLock<Result<Client, String>>>;
 
+/// Where the targets of a pool come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Configuration,
+    /// The cluster's own nodes.
+    Cluster,
+    Deployed,
+}
+
 /// A scrape pool: the targets of one job and their tasks.
 struct ScrapePool {
     job: Arc<Job>,
-    /// Whether the targets are the cluster's own nodes.
-    is_cluster: bool,
+    origin: Origin,
     client: SharedClient,
     /// Contents of the certificate files when `client` was created.
     certificates: Vec<Vec<u8>>,
@@ -100,7 +112,11 @@ pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
     }
     let mut config = monitor.config();
     let mut own = ScrapePool::start(&Arc::new(cluster.job.clone()), &cluster.registry).ok();
-    own.iter_mut().for_each(|pool| pool.is_cluster = true);
+    own.iter_mut().for_each(|pool| pool.origin = Origin::Cluster);
+    let mut programs = ScrapePool::start(&Arc::new(deployed::job()), &cluster.registry).ok();
+    programs.iter_mut().for_each(|pool| pool.origin = Origin::Deployed);
+    let (found, with_metrics) = watch::channel(Vec::new());
+    tokio::spawn(deployed::discover(cluster.clone(), found));
     let (mut pools, mut failed) =
         sync_pools(&config.jobs, Vec::new(), true, &cluster.registry, &monitor);
     log_failures(&failed, &JobFailures::new());
@@ -123,6 +139,10 @@ pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
         }
         if let Some(own) = &mut own {
             own.sync_targets((cluster.members)(), &monitor);
+        }
+        if let Some(programs) = &mut programs {
+            let discovered = with_metrics.borrow().clone();
+            programs.sync_targets(discovered, &monitor);
         }
         for pool in &mut pools {
             let discovered = pool.sources.iter().flat_map(Discoverer::targets).collect();
@@ -185,7 +205,7 @@ impl ScrapePool {
         let sources = job.discovery.iter().map(|d| Discoverer::start(d, &job.name, registry));
         Ok(ScrapePool {
             job: job.clone(),
-            is_cluster: false,
+            origin: Origin::Configuration,
             certificates: job.http.tls_config.file_contents(),
             client: Arc::new(RwLock::new(Client::new(&job.http))),
             sources: sources.collect::<Result<_, _>>()?,
@@ -265,8 +285,7 @@ impl ScrapePool {
                 if let Some(reason) = &unreachable {
                     update_status(&mut targets, &target, Duration::ZERO, Err(reason.clone()));
                 }
-                let task =
-                    scrape_loop(monitor.clone(), client, over, target.clone(), self.is_cluster);
+                let task = scrape_loop(monitor.clone(), client, over, target.clone(), self.origin);
                 (target, tokio::spawn(task))
             });
         }
@@ -281,9 +300,13 @@ async fn scrape_loop(
     client: SharedClient,
     over_limit: Arc<AtomicBool>,
     target: Target,
-    own: bool,
+    origin: Origin,
 ) {
     let mut scraper = Scraper::new(monitor.clone(), target.clone());
+    if origin == Origin::Deployed {
+        // Nobody has asked for these series, so they must leave room for all others.
+        scraper.series_max = Some(monitor.0.settings.limits.series / 2);
+    }
     // Spread the targets across the interval.
     let mut hasher = DefaultHasher::new();
     target.url.hash(&mut hasher);
@@ -295,7 +318,7 @@ async fn scrape_loop(
         ticker.tick().await;
         let started = Instant::now();
         let at = now_ms();
-        if let Err(reason) = monitor.check_disk_space(own) {
+        if let Err(reason) = monitor.check_disk_space(origin == Origin::Cluster) {
             record_scrape(&monitor, &target, started.elapsed(), Err(reason));
             continue;
         }
@@ -342,7 +365,7 @@ fn update_status(targets: &mut Targets, target: &Target, elapsed: Duration, scra
     }
 }
 
-async fn fetch(client: &Client, target: &Target) -> Result<ScrapedPage, String> {
+pub(crate) async fn fetch(client: &Client, target: &Target) -> Result<ScrapedPage, String> {
     let encoding = if target.job.compressed { "gzip" } else { "identity" };
     let request = Request::get(&*target.url)
         .header(header::ACCEPT, &*target.job.accept)

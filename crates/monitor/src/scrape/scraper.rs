@@ -79,6 +79,8 @@ pub(crate) struct Scraper {
     report_series: HashMap<&'static str, SeriesId>,
     /// Rejections in the current scrape.
     rejected: Rejections,
+    /// The number of series in memory beyond which a page with new series fails.
+    pub series_max: Option<usize>,
 }
 
 /// Samples rejected from an otherwise successful scrape.
@@ -122,7 +124,7 @@ impl Scraper {
         };
         let (cache, report_series, rejected) =
             (ScrapeCache::default(), HashMap::new(), Rejections::default());
-        Scraper { monitor, target, cache, labels, report_series, rejected }
+        Scraper { monitor, target, cache, labels, report_series, rejected, series_max: None }
     }
 
     /// Returns the final labels of a line, or `None` if relabelling drops it. Without
@@ -225,6 +227,14 @@ impl Scraper {
         let max = self.target.job.limits.samples;
         if max > 0 && count.kept > max {
             return Err(format!("sample limit exceeded: {} samples, limit {max}", count.kept));
+        }
+        let added = new.values().flatten().count();
+        if let Some(max) = self.series_max.filter(|_| added > 0)
+            && self.monitor.head().stats().series + added > max
+        {
+            return Err(format!(
+                "series limit exceeded: new series would bring this node above {max}"
+            ));
         }
         let exemplars = exemplars.into_iter().map(|(row, text)| Ok((row, parse_exemplar(text)?)));
         let exemplars = exemplars.collect::<Result<Vec<_>, String>>()?;

@@ -11,7 +11,7 @@ use synod_promql::{Labels, format_duration, parse_duration};
 /// from relabelling.
 pub const INTERVAL: &str = "__scrape_interval__";
 const TIMEOUT: &str = "__scrape_timeout__";
-const PATH: &str = "__metrics_path__";
+pub(crate) const PATH: &str = "__metrics_path__";
 const SCHEME: &str = "__scheme__";
 const PARAM: &str = "__param_";
 /// The discovery label that holds a cluster node's name.

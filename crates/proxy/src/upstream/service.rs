@@ -1,7 +1,7 @@
 //! A service's balancer and the connection pools of its instances.
 
 use crate::error::{AttemptFailure, FailureKind};
-use crate::metrics::{BOUNDS_US, ServiceCounters};
+use crate::metrics::ServiceCounters;
 use crate::request_series::{RequestCounters, RequestSeries};
 use crate::settings::Clock;
 use crate::traffic::{Traffic, round_latency};
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use synod_base::Tick;
 use synod_kv_coordination::{Instance, ServiceMode};
 use synod_metrics::Histogram;
+use synod_metrics::requests::BOUNDS_US;
 use synod_proxy_balance::{
     Balancer, BalancerEvent, BalancerOptions, Endpoint, EndpointId, Member, Outcome, PickError,
     PickRequest, RegistryStatus,

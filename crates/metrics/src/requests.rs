@@ -1,0 +1,99 @@
+//! The request series of services. Balancers, container relays and traces all feed them, and their
+//! histograms can be added up only if they share these bounds.
+
+use crate::{Family, Format, Histogram, MetricsPage, counter, histogram};
+use std::sync::atomic::Ordering::Relaxed;
+
+/// The name of the request counter.
+pub const REQUESTS: &str = "synod_service_requests_total";
+/// The name of the latency histogram.
+pub const LATENCY: &str = "synod_service_request_seconds";
+/// The descriptions of both families.
+pub const FAMILIES: &[Family] = &[
+    counter(REQUESTS, "Requests to a service, by caller, instance, route and status class."),
+    histogram(LATENCY, "Time until an instance began to respond."),
+];
+/// The upper bounds of the latency buckets, in microseconds.
+pub const BOUNDS_US: [u64; 14] = [
+    500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
+    2_500_000, 10_000_000, 60_000_000,
+];
+/// The values of the label `code_class`. The last one is for requests without a status.
+pub const CLASSES: [&str; 6] = ["1xx", "2xx", "3xx", "4xx", "5xx", "other"];
+
+/// Returns an index into [`CLASSES`]. Statuses above 599 count as server errors.
+pub fn class_of(status: u16) -> usize {
+    usize::from(status / 100).clamp(1, 5) - 1
+}
+
+/// The requests of one label set, for a single writer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Tally {
+    /// Counts in the order of [`CLASSES`].
+    pub classes: [u64; CLASSES.len()],
+    /// Counts for each of [`BOUNDS_US`], and for larger values. They are not cumulative.
+    pub buckets: [u64; BOUNDS_US.len() + 1],
+    /// The sum of the latencies.
+    pub sum_us: u64,
+}
+
+impl Tally {
+    /// Counts a request with an HTTP status.
+    pub fn record(&mut self, status: u16, latency_us: u64) {
+        self.classes[class_of(status)] += 1;
+        self.buckets[BOUNDS_US.partition_point(|bound| *bound < latency_us)] += 1;
+        self.sum_us = self.sum_us.saturating_add(latency_us);
+    }
+
+    /// Counts a request whose outcome and latency are unknown.
+    pub fn record_opaque(&mut self) {
+        self.classes[CLASSES.len() - 1] += 1;
+    }
+
+    fn histogram(&self) -> Histogram {
+        let all = Histogram::with_bounds(&BOUNDS_US);
+        all.buckets.iter().zip(self.buckets).for_each(|(bucket, n)| bucket.store(n, Relaxed));
+        all.sum_us.store(self.sum_us, Relaxed);
+        all
+    }
+}
+
+/// Renders tallies in the Prometheus text format, without the series that are zero. The labels must
+/// already be formatted and escaped.
+pub fn render(rows: &[(String, Tally)]) -> String {
+    if rows.is_empty() {
+        return String::new();
+    }
+    let (mut requests, mut latencies) = (Vec::new(), Vec::new());
+    for (labels, tally) in rows {
+        for (class, count) in CLASSES.iter().zip(tally.classes).filter(|(_, count)| *count > 0) {
+            requests.push((format!("{labels},code_class=\"{class}\""), count));
+        }
+        if tally.buckets.iter().any(|count| *count > 0) {
+            latencies.push((labels, tally.histogram()));
+        }
+    }
+    let mut page = MetricsPage::new(Format::Text);
+    page.describe(FAMILIES);
+    page.samples(REQUESTS, requests);
+    page.histograms(LATENCY, latencies.iter().map(|(labels, latency)| (*labels, latency)));
+    page.into_text()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn opaque_requests_have_no_latency() {
+        let (mut http, mut opaque) = (Tally::default(), Tally::default());
+        http.record(503, 2_000);
+        opaque.record_opaque();
+        let page = render(&[("a=\"http\"".into(), http), ("a=\"tcp\"".into(), opaque)]);
+        assert!(page.contains("{a=\"http\",code_class=\"5xx\"} 1\n"), "{page}");
+        assert!(page.contains("{a=\"http\",le=\"0.001\"} 0\n"), "{page}");
+        assert!(page.contains("{a=\"http\",le=\"0.0025\"} 1\n"), "{page}");
+        let of_tcp: Vec<&str> = page.lines().filter(|line| line.contains("tcp")).collect();
+        assert_eq!(of_tcp, ["synod_service_requests_total{a=\"tcp\",code_class=\"other\"} 1"]);
+    }
+}

@@ -1,0 +1,107 @@
+//! Finds out which deployed programs serve metrics.
+//!
+//! An instance becomes a target only once it has answered with a metrics page. A program without
+//! one thus gets a rare request, and no `up` series that says it is down.
+
+use crate::config::{Job, ScrapeLimits};
+use crate::relabel::{Action, Pattern, Rule};
+use crate::scrape::discovery::ADDRESS;
+use crate::scrape::exposition::parse;
+use crate::scrape::manager::{ClusterContext, fetch};
+use crate::scrape::targets::{PATH, Target};
+use crate::transport::client::Client;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use synod_promql::{Labels, NAME};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+/// The label `job` of these targets. The built-in alerts take a name with `synod` for a node.
+const JOB: &str = "deployed";
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
+/// Time between two listings of the instances.
+const LIST_INTERVAL: Duration = Duration::from_secs(5);
+/// When an instance without metrics is asked again: the first time, and at most.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(30);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
+/// Maximum targets, and maximum instances that are asked at once.
+const TARGETS_MAX: usize = 500;
+const PROBES_MAX: usize = 20;
+/// Limits of one page.
+const PAGE_BYTES_MAX: u64 = 4 << 20;
+const SAMPLES_MAX: usize = 5_000;
+const LABEL_VALUE_MAX: usize = 1_024;
+/// The metrics that a program must not imitate, because rules and the ranker act on them.
+const RESERVED_NAMES: &str = "synod_.*|etcd_.*|ALERTS.*|up|node_status";
+
+/// Returns the scrape job.
+pub(crate) fn job() -> Job {
+    let mut job = Job::new(JOB, SCRAPE_INTERVAL);
+    job.limits = ScrapeLimits {
+        body: PAGE_BYTES_MAX,
+        samples: SAMPLES_MAX,
+        label_value: LABEL_VALUE_MAX,
+        ..ScrapeLimits::default()
+    };
+    (job.honor_timestamps, job.http.follow_redirects) = (false, false);
+    let pattern = Pattern::new(RESERVED_NAMES).expect("the constant is a valid pattern");
+    job.metric_relabel =
+        vec![Rule { source: vec![NAME.into()], pattern, ..Rule::new(Action::Drop) }];
+    job
+}
+
+/// What is known about an instance.
+enum Probe {
+    HasMetrics,
+    Pending { due: Instant, delay: Duration },
+}
+
+/// Keeps `targets` current. An instance whose labels name a path is a target without being asked.
+pub(crate) async fn discover(cluster: ClusterContext, targets: watch::Sender<Vec<Labels>>) {
+    let job = Arc::new(job());
+    let Ok(client) = Client::new(&job.http) else { return };
+    let mut known: HashMap<Labels, Probe> = HashMap::new();
+    while !targets.is_closed() {
+        tokio::time::sleep(LIST_INTERVAL).await;
+        let list = cluster.deployed.clone();
+        let Ok(instances) = tokio::task::spawn_blocking(move || list()).await else { continue };
+        let (mut before, mut probes) = (std::mem::take(&mut known), JoinSet::new());
+        for labels in instances.iter().filter(|labels| !labels.get(ADDRESS).is_empty()) {
+            let probe = before.remove(labels).unwrap_or_else(|| match labels.get(PATH) {
+                // A new instance gets one round to start listening.
+                "" => {
+                    Probe::Pending { due: Instant::now() + LIST_INTERVAL, delay: RETRY_DELAY_MIN }
+                }
+                _ => Probe::HasMetrics,
+            });
+            if let Probe::Pending { due, delay } = probe
+                && due <= Instant::now()
+                && probes.len() < PROBES_MAX
+                && let Ok(Some(target)) = Target::new(&job, labels)
+            {
+                let (client, labels) = (client.clone(), labels.clone());
+                probes.spawn(async move { (labels, delay, has_metrics(&client, &target).await) });
+            }
+            known.insert(labels.clone(), probe);
+        }
+        for (labels, delay, found) in probes.join_all().await {
+            let (due, delay) = (Instant::now() + delay, RETRY_DELAY_MAX.min(4 * delay));
+            known.insert(
+                labels,
+                if found { Probe::HasMetrics } else { Probe::Pending { due, delay } },
+            );
+        }
+        let is_target = |labels: &Labels| matches!(known.get(labels), Some(Probe::HasMetrics));
+        targets.send_replace(instances.into_iter().filter(is_target).take(TARGETS_MAX).collect());
+    }
+}
+
+async fn has_metrics(client: &Client, target: &Target) -> bool {
+    let Ok(Ok(page)) = tokio::time::timeout(target.timeout, fetch(client, target)).await else {
+        return false;
+    };
+    let text = String::from_utf8_lossy(&page.text);
+    // Many programs answer every path, and a short answer can look like a sample.
+    text.contains("# TYPE ") && parse(&text, page.openmetrics, |_| Ok(()), |_, _, _| {}).is_ok()
+}

@@ -1,0 +1,418 @@
+//! Turns spans into counts of requests between services. It has no clock.
+//!
+//! **Invariants**
+//! - A request counts once, although its client and its server both report a span, in either order
+//!   and perhaps twice.
+//! - Spans, rows and examples are bounded, whatever the spans contain.
+
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use synod_metrics::requests::{Tally, render};
+use synod_promql::quoted;
+
+/// Maximum spans held. Beyond half of it, only the spans of calls are kept.
+pub(super) const SPANS_MAX: usize = 100_000;
+/// The age at which a complete request counts. By then a balancer that saw it has reported it.
+const SETTLE_MS: i64 = 5_000;
+/// How long a span waits for the other side of its call.
+const WAIT_MS: i64 = 15_000;
+/// A trace is forgotten this long after its last span, or this long after its first.
+const TRACE_IDLE_MS: i64 = 20_000;
+const TRACE_AGE_MAX_MS: i64 = 120_000;
+/// Maximum rows. Beyond half of it, new rows have no instance and no route.
+pub(super) const ROWS_MAX: usize = 1_000;
+/// Maximum routes of a service. Further ones are counted without a route.
+const ROUTES_MAX: usize = 30;
+/// How long a row is reported after its last request.
+const ROW_RETENTION_MS: i64 = 600_000;
+/// Limits of the examples: services, slow or failed traces of each, spans of each, and their age.
+const EXAMPLE_SERVICES_MAX: usize = 100;
+const EXAMPLES_MAX: usize = 3;
+const EXAMPLE_SPANS_MAX: usize = 100;
+const EXAMPLE_RETENTION_MS: i64 = 3_600_000;
+
+/// The role of a span in a call.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum SpanKind {
+    Internal,
+    Server,
+    Client,
+    Producer,
+    Consumer,
+}
+
+/// The parts of a span that are kept.
+#[derive(Clone, Debug)]
+pub(super) struct Span {
+    pub trace: u128,
+    pub id: u64,
+    /// 0 for a root span.
+    pub parent: u64,
+    pub kind: SpanKind,
+    pub service: Arc<str>,
+    pub instance: Arc<str>,
+    pub name: Box<str>,
+    pub route: Box<str>,
+    /// The service or database that a client span says it called, if any.
+    pub peer: Box<str>,
+    /// The HTTP status, or 200 or 500 in other protocols.
+    pub status: u16,
+    pub start_us: u64,
+    pub duration_us: u64,
+}
+
+impl Span {
+    fn serves_request(&self) -> bool {
+        matches!(self.kind, SpanKind::Server | SpanKind::Consumer)
+    }
+}
+
+struct HeldSpan {
+    span: Span,
+    received_ms: i64,
+    is_counted: bool,
+}
+
+struct Trace {
+    spans: BTreeMap<u64, HeldSpan>,
+    first_ms: i64,
+    last_ms: i64,
+}
+
+/// The labels of a row.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+struct Edge {
+    service: String,
+    task: String,
+    caller: String,
+    route: String,
+}
+
+/// A request that is ready to be counted.
+struct Call {
+    edge: Edge,
+    status: u16,
+    latency_us: u64,
+}
+
+impl Trace {
+    /// Returns the request that `held` stands for, if its time has come. `answered` holds the IDs of
+    /// the spans that have a server span as a child.
+    fn call_of(&self, held: &HeldSpan, age_ms: i64, answered: &BTreeSet<u64>) -> Option<Call> {
+        let span = &held.span;
+        let (status, mut latency_us) = (span.status, span.duration_us);
+        if span.kind == SpanKind::Client {
+            let is_due = age_ms >= WAIT_MS && !span.peer.is_empty() && !answered.contains(&span.id);
+            return is_due.then(|| {
+                let (service, caller) = (span.peer.to_string(), span.service.to_string());
+                Call { edge: Edge { service, caller, ..Edge::default() }, status, latency_us }
+            });
+        }
+        let parent = self.spans.get(&span.parent);
+        let wait_ms = if parent.is_some() || span.parent == 0 { SETTLE_MS } else { WAIT_MS };
+        if !span.serves_request() || age_ms < wait_ms {
+            return None;
+        }
+        match parent {
+            // The client's span was counted in its place, or this span only wraps the same request.
+            Some(parent) if parent.span.kind == SpanKind::Client && parent.is_counted => {
+                return None;
+            }
+            Some(parent)
+                if parent.span.kind == span.kind && parent.span.service == span.service =>
+            {
+                return None;
+            }
+            // The caller also waits for the network.
+            Some(parent)
+                if parent.span.kind == SpanKind::Client && span.kind == SpanKind::Server =>
+            {
+                latency_us = parent.span.duration_us;
+            }
+            _ => {}
+        }
+        let edge = Edge {
+            service: span.service.to_string(),
+            task: span.instance.to_string(),
+            caller: parent.map(|parent| parent.span.service.to_string()).unwrap_or_default(),
+            route: span.route.to_string(),
+        };
+        Some(Call { edge, status, latency_us })
+    }
+
+    /// Returns the requests that are due, and marks them as counted.
+    fn take_calls(&mut self, now_ms: i64) -> Vec<Call> {
+        let servers = self.spans.values().filter(|held| held.span.serves_request());
+        let answered: BTreeSet<u64> = servers.map(|held| held.span.parent).collect();
+        let pending = self.spans.values().filter(|held| !held.is_counted);
+        let call = |held: &HeldSpan| {
+            Some((
+                held.span.id,
+                self.call_of(held, now_ms.saturating_sub(held.received_ms), &answered)?,
+            ))
+        };
+        let (ids, calls): (Vec<u64>, Vec<Call>) = pending.filter_map(call).unzip();
+        for id in ids {
+            self.spans.entry(id).and_modify(|held| held.is_counted = true);
+        }
+        calls
+    }
+}
+
+/// A slow or failed request, with its trace.
+struct Example {
+    request: Span,
+    kept_ms: i64,
+    /// The earliest spans of the trace, in order.
+    spans: Arc<[Span]>,
+}
+
+impl Example {
+    fn has_failed(&self) -> bool {
+        self.request.status >= 500
+    }
+
+    fn to_json(&self) -> Value {
+        let span = |span: &Span| {
+            json!({
+                "span_id": format!("{:016x}", span.id),
+                "parent_id": (span.parent != 0).then(|| format!("{:016x}", span.parent)),
+                "service": &*span.service,
+                "name": &*span.name,
+                "status": span.status,
+                "start": span.start_us as f64 / 1e6,
+                "seconds": span.duration_us as f64 / 1e6,
+            })
+        };
+        let mut all = span(&self.request);
+        all["trace_id"] = format!("{:032x}", self.request.trace).into();
+        all["reason"] = if self.has_failed() { "failed" } else { "slow" }.into();
+        all["spans"] = self.spans.iter().map(span).collect();
+        all
+    }
+}
+
+/// The spans that wait to be joined, and what was derived from earlier ones.
+#[derive(Default)]
+pub(super) struct CallGraph {
+    traces: BTreeMap<u128, Trace>,
+    span_count: usize,
+    /// Each row with the time of its last request.
+    rows: BTreeMap<Edge, (Tally, i64)>,
+    /// The routes in `rows`, by service.
+    routes: BTreeMap<String, BTreeSet<String>>,
+    examples: BTreeMap<Arc<str>, Vec<Example>>,
+}
+
+impl CallGraph {
+    /// Holds a span. Returns `false` if a span of a call finds no room.
+    pub fn add(&mut self, span: Span, now_ms: i64) -> bool {
+        let is_internal = span.kind == SpanKind::Internal;
+        if self.span_count >= if is_internal { SPANS_MAX / 2 } else { SPANS_MAX } {
+            return is_internal;
+        }
+        let new = || Trace { spans: BTreeMap::new(), first_ms: now_ms, last_ms: now_ms };
+        let trace = self.traces.entry(span.trace).or_insert_with(new);
+        trace.last_ms = now_ms;
+        let before = trace.spans.len();
+        trace.spans.entry(span.id).or_insert(HeldSpan {
+            span,
+            received_ms: now_ms,
+            is_counted: false,
+        });
+        self.span_count += trace.spans.len() - before;
+        true
+    }
+
+    /// Returns whether there is nothing to count or to report.
+    pub fn is_idle(&self) -> bool {
+        self.traces.is_empty() && self.rows.is_empty()
+    }
+
+    /// Counts the requests that are due, except those to the services in `counted_elsewhere`, and
+    /// forgets what has expired. Returns the number of requests that found no row.
+    pub fn advance(&mut self, now_ms: i64, counted_elsewhere: &BTreeSet<String>) -> u64 {
+        self.rows.retain(|_, (_, used_ms)| now_ms - *used_ms <= ROW_RETENTION_MS);
+        self.routes.clear();
+        for edge in self.rows.keys().filter(|edge| !edge.route.is_empty()) {
+            self.routes.entry(edge.service.clone()).or_default().insert(edge.route.clone());
+        }
+        self.examples.retain(|_, all| {
+            all.retain(|example| now_ms - example.kept_ms <= EXAMPLE_RETENTION_MS);
+            !all.is_empty()
+        });
+        let (mut traces, mut refused) = (std::mem::take(&mut self.traces), 0);
+        traces.retain(|_, trace| {
+            let is_over = now_ms - trace.last_ms >= TRACE_IDLE_MS
+                || now_ms - trace.first_ms >= TRACE_AGE_MAX_MS;
+            for call in trace.take_calls(if is_over { i64::MAX } else { now_ms }) {
+                if !counted_elsewhere.contains(&call.edge.service) && !self.count(call, now_ms) {
+                    refused += 1;
+                }
+            }
+            if is_over {
+                self.span_count -= trace.spans.len();
+                self.keep_examples(trace, now_ms);
+            }
+            !is_over
+        });
+        self.traces = traces;
+        refused
+    }
+
+    fn count(&mut self, call: Call, now_ms: i64) -> bool {
+        let mut edge = call.edge;
+        let routes = self.routes.get(&edge.service);
+        if routes.is_some_and(|all| all.len() >= ROUTES_MAX && !all.contains(&edge.route)) {
+            edge.route.clear();
+        }
+        if self.rows.len() >= ROWS_MAX / 2 && !self.rows.contains_key(&edge) {
+            edge = Edge { service: edge.service, caller: edge.caller, ..Edge::default() };
+        }
+        if self.rows.len() >= ROWS_MAX && !self.rows.contains_key(&edge) {
+            return false;
+        }
+        if !edge.route.is_empty() {
+            self.routes.entry(edge.service.clone()).or_default().insert(edge.route.clone());
+        }
+        let (tally, used_ms) = self.rows.entry(edge).or_default();
+        tally.record(call.status, call.latency_us);
+        *used_ms = now_ms;
+        true
+    }
+
+    /// Keeps a finished trace for each service of which it has a recent failure, or one of the
+    /// slowest requests.
+    fn keep_examples(&mut self, trace: &Trace, now_ms: i64) {
+        let all = || trace.spans.values().map(|held| &held.span);
+        let mut spans: Option<Arc<[Span]>> = None;
+        for request in all().filter(|span| span.serves_request()) {
+            let is_known = self.examples.contains_key(&request.service);
+            if !is_known && self.examples.len() >= EXAMPLE_SERVICES_MAX {
+                continue;
+            }
+            let kept = self.examples.entry(request.service.clone()).or_default();
+            let has_failed = request.status >= 500;
+            let rank = |span: &Span| if has_failed { span.start_us } else { span.duration_us };
+            let rivals = || (0..kept.len()).filter(|i| kept[*i].has_failed() == has_failed);
+            let weakest = rivals().min_by_key(|i| rank(&kept[*i].request));
+            match weakest.filter(|_| rivals().count() >= EXAMPLES_MAX) {
+                Some(i) if rank(&kept[i].request) >= rank(request) => continue,
+                Some(i) => drop(kept.remove(i)),
+                None => {}
+            }
+            let spans = spans.get_or_insert_with(|| {
+                let mut sorted: Vec<&Span> = all().collect();
+                sorted.sort_by_key(|span| span.start_us);
+                sorted.into_iter().take(EXAMPLE_SPANS_MAX).cloned().collect()
+            });
+            kept.push(Example { request: request.clone(), kept_ms: now_ms, spans: spans.clone() });
+        }
+    }
+
+    /// Renders the rows in the Prometheus text format.
+    pub fn render(&self) -> String {
+        let row = |(edge, (tally, _)): (&Edge, &(Tally, i64))| {
+            let [service, task, caller, route] =
+                [&edge.service, &edge.task, &edge.caller, &edge.route].map(|text| quoted(text));
+            (format!("service={service},task={task},caller={caller},route={route}"), *tally)
+        };
+        render(&self.rows.iter().map(row).collect::<Vec<_>>())
+    }
+
+    /// Returns the examples of one service.
+    pub fn examples(&self, service: &str) -> Vec<Value> {
+        self.examples.get(service).into_iter().flatten().map(Example::to_json).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use SpanKind::{Client, Server};
+
+    fn span(trace: u128, (id, parent): (u64, u64), kind: SpanKind, service: &str) -> Span {
+        Span {
+            trace,
+            id,
+            parent,
+            kind,
+            service: service.into(),
+            instance: "".into(),
+            name: "GET".into(),
+            route: "".into(),
+            peer: "".into(),
+            status: 200,
+            start_us: trace as u64,
+            duration_us: 1_000,
+        }
+    }
+
+    /// Returns each row as `CALLER>SERVICE COUNT`.
+    fn edges(graph: &CallGraph) -> Vec<String> {
+        let row = |(edge, (tally, _)): (&Edge, &(Tally, i64))| {
+            format!("{}>{} {}", edge.caller, edge.service, tally.classes.iter().sum::<u64>())
+        };
+        graph.rows.iter().map(row).collect()
+    }
+
+    #[test]
+    fn request_counts_once_in_any_order_and_despite_retries() {
+        let client = Span { peer: "cart".into(), ..span(1, (2, 1), Client, "web") };
+        let spans = [span(1, (1, 0), Server, "web"), client, span(1, (3, 2), Server, "cart")];
+        for order in [[0, 1, 2, 2], [2, 1, 0, 1], [1, 0, 1, 2]] {
+            let mut graph = CallGraph::default();
+            for (round, now_ms) in (0..60_000).step_by(4_000).enumerate() {
+                if let Some(index) = order.get(round) {
+                    assert!(graph.add(spans[*index].clone(), now_ms));
+                }
+                graph.advance(now_ms, &BTreeSet::new());
+            }
+            assert_eq!(edges(&graph), ["web>cart 1", ">web 1"], "{order:?}");
+            assert_eq!(graph.span_count, 0);
+        }
+    }
+
+    #[test]
+    fn client_span_counts_only_without_its_server_and_balancer() {
+        let mut graph = CallGraph::default();
+        for (id, peer) in [(1, "db"), (2, "late"), (3, "balanced"), (4, "")] {
+            graph.add(Span { peer: peer.into(), ..span(1, (id, 0), Client, "web") }, 0);
+        }
+        let elsewhere = BTreeSet::from(["balanced".to_owned()]);
+        graph.advance(WAIT_MS, &elsewhere);
+        graph.add(span(1, (5, 2), Server, "late"), WAIT_MS);
+        graph.advance(TRACE_AGE_MAX_MS, &elsewhere);
+        assert_eq!(edges(&graph), ["web>db 1", "web>late 1"]);
+        graph.advance(2 * ROW_RETENTION_MS, &elsewhere);
+        assert!(graph.is_idle());
+    }
+
+    #[test]
+    fn random_routes_and_names_stay_within_the_limits() {
+        let mut graph = CallGraph::default();
+        for n in 0..200 {
+            graph.add(Span { route: format!("/{n}").into(), ..span(n, (1, 0), Server, "web") }, 0);
+        }
+        assert_eq!(graph.advance(TRACE_IDLE_MS, &BTreeSet::new()), 0);
+        assert_eq!(graph.rows.len(), ROUTES_MAX + 1);
+        let mut add = |n: u128| graph.add(span(n, (1, 0), Server, &n.to_string()), TRACE_IDLE_MS);
+        assert!((0..SPANS_MAX as u128).all(&mut add) && !add(u128::MAX));
+        assert!(graph.advance(2 * TRACE_IDLE_MS, &BTreeSet::new()) > 0);
+        assert_eq!((graph.rows.len(), graph.examples.len()), (ROWS_MAX, EXAMPLE_SERVICES_MAX));
+    }
+
+    #[test]
+    fn slowest_requests_and_latest_failures_are_kept() {
+        let mut graph = CallGraph::default();
+        for n in 1..=10 {
+            let (status, duration_us) = (if n > 5 { 503 } else { 200 }, 100 - n as u64);
+            graph.add(Span { status, duration_us, ..span(n, (1, 0), Server, "web") }, 0);
+        }
+        graph.advance(TRACE_IDLE_MS, &BTreeSet::new());
+        let kept: Vec<u128> = graph.examples["web"].iter().map(|one| one.request.trace).collect();
+        assert_eq!(kept, [1, 2, 3, 8, 9, 10]);
+        assert_eq!(graph.examples("web")[3]["reason"], "failed");
+    }
+}

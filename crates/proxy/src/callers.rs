@@ -1,0 +1,228 @@
+//! Finds the job whose task has opened a connection from this machine.
+//!
+//! The kernel maps the connection to its socket's inode, and `/proc` shows which descendant of a
+//! shim holds that socket. The search is slow compared with a request, so it has a time budget, and
+//! requests beyond the budget have no caller.
+
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+use tokio::sync::Mutex;
+
+/// Searches may take one part in this many of the elapsed time.
+const BUDGET_DIVISOR: u64 = 50;
+/// How much unused time counts towards the budget, in microseconds.
+const BUDGET_WINDOW_US: u64 = 10_000_000;
+/// Minimum time between two listings of the machine's processes.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// The process name of a shim. Its working directory is named `JOB.TASK.TOKEN`.
+const SHIM_NAME: &str = "job-keeper";
+
+/// Constants and sizes of `sock_diag(7)`.
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const NLM_F_REQUEST: u16 = 1;
+const REQUEST_BYTES: u32 = 72;
+const INODE_OFFSET: usize = 84;
+
+/// A TCP connection whose two ends are on this machine.
+#[derive(Clone, Copy)]
+struct LocalConnection {
+    client: SocketAddr,
+    server: SocketAddr,
+    accepted: Instant,
+}
+
+/// The caller of a client connection.
+#[derive(Default)]
+pub(crate) struct CallerSlot {
+    connection: OnceLock<LocalConnection>,
+    /// The job's name, or an empty string if no task holds the connection.
+    job: OnceLock<String>,
+}
+
+impl CallerSlot {
+    /// Makes the connection a subject of searches, if its client is on this machine.
+    pub fn set_addresses(&self, client: SocketAddr, server: SocketAddr) {
+        let canonical = |at: SocketAddr| SocketAddr::new(at.ip().to_canonical(), at.port());
+        let (client, server) = (canonical(client), canonical(server));
+        if client.ip().is_loopback() || client.ip() == server.ip() {
+            let accepted = Instant::now();
+            let _ = self.connection.set(LocalConnection { client, server, accepted });
+        }
+    }
+}
+
+/// Finds the callers of a proxy's connections.
+pub(crate) struct Callers {
+    started: Instant,
+    /// When the budget has paid for all searches so far. See [`Callers::now_us`].
+    paid_until_us: AtomicU64,
+    tasks: Arc<Mutex<TaskProcesses>>,
+}
+
+impl Callers {
+    pub fn new() -> Callers {
+        Callers { started: Instant::now(), paid_until_us: AtomicU64::new(0), tasks: Arc::default() }
+    }
+
+    /// A clock that starts with a full budget.
+    fn now_us(&self) -> u64 {
+        BUDGET_WINDOW_US + self.started.elapsed().as_micros() as u64
+    }
+
+    /// Returns the calling job, or an empty string. If the search has to wait, a later request on
+    /// the same connection repeats it.
+    pub async fn identify<'a>(&self, slot: &'a CallerSlot) -> &'a str {
+        if let (None, Some(connection)) = (slot.job.get(), slot.connection.get())
+            && self.paid_until_us.load(Relaxed) <= self.now_us()
+            // Boxed so that other requests do not pay for this future.
+            && let Some(job) = Box::pin(self.search(*connection)).await
+        {
+            let _ = slot.job.set(job);
+        }
+        slot.job.get().map_or("", String::as_str)
+    }
+
+    async fn search(&self, connection: LocalConnection) -> Option<String> {
+        let mut tasks = self.tasks.clone().try_lock_owned().ok()?;
+        let started = self.now_us();
+        let found = tokio::task::spawn_blocking(move || tasks.owner_of(connection)).await;
+        let from = self.paid_until_us.load(Relaxed).max(started - BUDGET_WINDOW_US);
+        self.paid_until_us.store(from + (self.now_us() - started) * BUDGET_DIVISOR, Relaxed);
+        found.ok()?
+    }
+}
+
+/// The processes of this machine's tasks.
+#[derive(Default)]
+struct TaskProcesses {
+    /// Process IDs with their jobs. Recent callers come first.
+    all: Vec<(u32, String)>,
+    scanned: Option<Instant>,
+}
+
+impl TaskProcesses {
+    /// Returns the job, an empty string for a stranger, or `None` if it is too early to tell.
+    fn owner_of(&mut self, connection: LocalConnection) -> Option<String> {
+        let Some(inode) = client_inode(connection) else { return Some(String::new()) };
+        let link = format!("socket:[{inode}]");
+        if let Some(job) = self.holder_of(&link) {
+            return Some(job);
+        }
+        match self.scanned {
+            Some(at) if at > connection.accepted => Some(String::new()),
+            Some(at) if at.elapsed() < SCAN_INTERVAL => None,
+            _ => {
+                *self = TaskProcesses { scanned: Some(Instant::now()), all: scan() };
+                Some(self.holder_of(&link).unwrap_or_default())
+            }
+        }
+    }
+
+    fn holder_of(&mut self, link: &str) -> Option<String> {
+        let holds = |(pid, _): &(u32, String)| {
+            let mut files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+            files.any(|file| fs::read_link(file.path()).is_ok_and(|to| to.as_os_str() == link))
+        };
+        let index = self.all.iter().position(holds)?;
+        self.all[..=index].rotate_right(1);
+        Some(self.all[0].1.clone())
+    }
+}
+
+/// Lists the descendants of all shims, with their jobs.
+fn scan() -> Vec<(u32, String)> {
+    let (mut children, mut pending) = (BTreeMap::<u32, Vec<u32>>::new(), Vec::new());
+    for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
+        let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else {
+            continue;
+        };
+        let stat = fs::read(entry.path().join("stat")).unwrap_or_default();
+        let stat = String::from_utf8_lossy(&stat);
+        let Some((name, parent)) = name_and_parent(&stat) else { continue };
+        children.entry(parent).or_default().push(pid);
+        if name == SHIM_NAME {
+            pending.extend(job_of_shim(pid).map(|job| (pid, job)));
+        }
+    }
+    let mut all = Vec::new();
+    while let Some((pid, job)) = pending.pop() {
+        for child in children.remove(&pid).unwrap_or_default() {
+            all.push((child, job.clone()));
+            pending.push((child, job.clone()));
+        }
+    }
+    all
+}
+
+/// Parses `PID (NAME) STATE PARENT ...`. The name may contain spaces and parentheses.
+fn name_and_parent(stat: &str) -> Option<(&str, u32)> {
+    let (name, rest) = stat.split_once('(')?.1.rsplit_once(')')?;
+    Some((name, rest.split_whitespace().nth(1)?.parse().ok()?))
+}
+
+fn job_of_shim(pid: u32) -> Option<String> {
+    let dir = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
+    let mut parts = dir.file_name()?.to_str()?.rsplitn(3, '.');
+    let is_run = parts.by_ref().take(2).all(|number| number.parse::<u64>().is_ok());
+    parts.next().filter(|_| is_run).map(str::to_owned)
+}
+
+/// Asks the kernel for the inode of the client's end of a connection.
+fn client_inode(connection: LocalConnection) -> Option<u32> {
+    let LocalConnection { client, server, .. } = connection;
+    let family = if client.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+    let mut request = Vec::<u8>::new();
+    request.extend(REQUEST_BYTES.to_ne_bytes());
+    request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    request.extend(NLM_F_REQUEST.to_ne_bytes());
+    // The sequence number and the sender.
+    request.extend([0_u8; 8]);
+    request.extend([family as u8, libc::IPPROTO_TCP as u8, 0, 0]);
+    // Any state.
+    request.extend([0xff_u8; 4]);
+    request.extend(client.port().to_be_bytes());
+    request.extend(server.port().to_be_bytes());
+    for address in [client.ip(), server.ip()] {
+        match address {
+            IpAddr::V4(address) => request.extend(address.octets().into_iter().chain([0; 12])),
+            IpAddr::V6(address) => request.extend(address.octets()),
+        }
+    }
+    // Any interface, and no cookie.
+    request.extend([0_u8; 4]);
+    request.extend([0xff_u8; 8]);
+    let (domain, protocol) = (AddressFamily::NETLINK, Some(netlink::SOCK_DIAG));
+    let socket =
+        rustix::net::socket_with(domain, SocketType::DGRAM, SocketFlags::CLOEXEC, protocol).ok()?;
+    rustix::net::send(&socket, &request, SendFlags::empty()).ok()?;
+    let mut response = [0_u8; 1_024];
+    rustix::net::recv(&socket, &mut response[..], RecvFlags::DONTWAIT).ok()?;
+    let inode = u32::from_ne_bytes(*response[INODE_OFFSET..].first_chunk::<4>()?);
+    (response[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes()).then_some(inode)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::{TcpListener, TcpStream};
+
+    #[test]
+    fn connection_is_traced_to_the_process_that_holds_it() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let server = listener.local_addr().expect("an address");
+        let stream = TcpStream::connect(server).expect("a connection");
+        let client = stream.local_addr().expect("an address");
+        let connection = LocalConnection { client, server, accepted: Instant::now() };
+        let all = vec![(u32::MAX, "gone".into()), (std::process::id(), "web".into())];
+        let mut tasks = TaskProcesses { all, scanned: None };
+        assert_eq!(tasks.owner_of(connection).as_deref(), Some("web"));
+        assert_eq!(tasks.all[0].1, "web");
+        assert_eq!(TaskProcesses::default().owner_of(connection).as_deref(), Some(""));
+        assert_eq!(name_and_parent("9 (a) b) S 7 9"), Some(("a) b", 7)));
+    }
+}

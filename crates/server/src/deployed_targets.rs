@@ -1,0 +1,47 @@
+//! Lists the instances of deployed services as candidates for scraping.
+
+use std::collections::BTreeMap;
+use synod_jobs::{Job, JobRecord};
+use synod_kv_coordination::JOB_RECORDS;
+use synod_kv_coordination::txn::single_key;
+use synod_kv_runtime::MemberHandle;
+use synod_kv_services::registry;
+use synod_promql::Labels;
+
+/// The variable by which a service names its metrics path, or opts out with `off`.
+const VARIABLE: &str = "SYNOD_METRICS";
+
+/// Returns the labels of each instance, from this node's replica.
+pub(crate) fn list(handle: &MemberHandle) -> Vec<Labels> {
+    let published = handle.published();
+    let path_of = |service: &str| {
+        let key = single_key(format!("{JOB_RECORDS}{service}"));
+        let stored = published.page(&key, 1, usize::MAX).ok()?.pop()?;
+        metrics_path(&serde_json::from_slice::<JobRecord>(&stored.value).ok()?.job)
+    };
+    let (mut paths, mut all) = (BTreeMap::new(), Vec::new());
+    for one in registry::list_local(handle, "").unwrap_or_default() {
+        let Some(path) = paths.entry(one.service.clone()).or_insert_with(|| path_of(&one.service))
+        else {
+            continue;
+        };
+        all.push(Labels::new([
+            ("__address__", one.record.address.as_str()),
+            ("__metrics_path__", path.as_str()),
+            ("service", one.service.as_str()),
+            ("task", one.instance.as_str()),
+        ]));
+    }
+    all
+}
+
+/// Returns the path that a job names, an empty one if it has to be probed, or `None` to leave the
+/// job alone.
+fn metrics_path(job: &Job) -> Option<String> {
+    match job.env.get(VARIABLE) {
+        Some(path) => path.starts_with('/').then(|| path.clone()),
+        // An isolated container without a published port registers its relay, which speaks no HTTP.
+        None if job.tcp || job.extras.ports.first()?.name == synod_jobs::RELAY_PORT => None,
+        None => Some(String::new()),
+    }
+}
