@@ -149,7 +149,11 @@ pub(crate) fn deviations(all: &[Series<'_>]) -> Vec<Deviation> {
     let with_past =
         summaries.iter().filter(|(_, one, s)| s.usual.is_some() && one.kind != Kind::Log);
     let pooled = medians(with_past.map(|(_, one, s)| (one.name, s.distance)), POOL_MIN);
-    let instances = summaries.iter().filter(|(_, one, _)| one.instance.is_some());
+    // The "instances" of a log signal are different statements, which are not comparable.
+    let instances =
+        summaries.iter().filter(|(_, one, _)| one.instance.is_some() && one.kind != Kind::Log);
+    let known = summaries.iter().filter(|(_, _, s)| s.usual.is_some());
+    let known: std::collections::BTreeSet<&str> = known.map(|(_, one, _)| one.owner).collect();
     let typical = medians(instances.map(|(_, one, s)| ((one.owner, one.name), s.now)), 2);
     let score = |(index, series, summary): &(usize, &Series<'_>, Summary)| {
         let Summary { now, usual, .. } = *summary;
@@ -162,6 +166,14 @@ pub(crate) fn deviations(all: &[Series<'_>]) -> Vec<Deviation> {
                 (summary.recent_move(usual), SPREAD_MIN + distance / 2.0)
             }
             (None, Some(siblings)) => (summary.move_from(siblings).max(0.0), SIBLING_SPREAD),
+            // A statement that is new for a service with a past used to be absent.
+            (None, None)
+                if series.kind == Kind::Log
+                    && series.instance.is_some()
+                    && known.contains(series.owner) =>
+            {
+                (summary.move_from(0.0), SIBLING_SPREAD)
+            }
             (None, None) => return None,
         };
         let weight = match series.kind {

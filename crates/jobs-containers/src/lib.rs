@@ -21,7 +21,7 @@ mod unpack;
 mod volumes;
 
 pub use image_cache::{Image, ImageCache};
-pub use network::{Endpoint, NameTable, Network, NetworkSpec, Services};
+pub use network::{Calls, Endpoint, NameTable, Network, NetworkSpec, Services};
 pub use registry::{PinnedImage, Registry};
 pub use rootfs::exec_in_rootfs;
 pub use runtime::{ContainerRuntime, ContainerTask};

@@ -238,6 +238,12 @@ impl ContainerRuntime {
         exec
     }
 
+    /// Returns the words that precede a further command in a container. Its name is the last.
+    pub fn exec_words(&self, name: &str) -> Vec<String> {
+        let state = self.state_dir.display().to_string();
+        [self.program, "--root", state.as_str(), "exec", name].map(str::to_owned).into()
+    }
+
     /// Returns the runtime's error if the task failed to start.
     pub fn start_error(&self, dir: &Path) -> Option<String> {
         start_error(&fs::read_to_string(dir.join(LOG_FILE)).ok()?)

@@ -26,6 +26,7 @@ mod registry;
 mod repair;
 mod replicas;
 mod server;
+mod system_bucket;
 #[cfg(test)]
 mod test_nodes;
 mod time;
@@ -51,6 +52,7 @@ pub use repair::scrub::ScrubProgress;
 pub use repair::status::{NodeStatus, StorageStatus};
 pub use server::{ObjectStore, ObjectStoreConfig, start};
 pub use synod_s3_placement::Redundancy;
+pub use system_bucket::SystemBucket;
 
 /// The key prefix of the node addresses: `synod/s3/node/NAME`.
 pub const NODES: &str = "synod/s3/node/";

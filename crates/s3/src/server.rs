@@ -58,9 +58,15 @@ pub struct ObjectStore {
     pub serving: ServerHandle,
     ctx: Arc<StoreContext>,
     jobs_prefix: String,
+    runtime: tokio::runtime::Handle,
 }
 
 impl ObjectStore {
+    /// Returns a bucket for the node's own use.
+    pub fn system_bucket(&self, name: &'static str) -> crate::SystemBucket {
+        crate::SystemBucket { name, ctx: self.ctx.clone(), runtime: self.runtime.clone() }
+    }
+
     /// Returns this node's storage status.
     pub fn status(&self) -> StorageStatus {
         self.ctx.status()
@@ -137,5 +143,6 @@ pub async fn start(
         };
         tokio::join!(reregister, repairer::run(own.clone(), corrupt));
     });
-    Ok(ObjectStore { serving, ctx, jobs_prefix: settings.jobs_prefix })
+    let runtime = tokio::runtime::Handle::current();
+    Ok(ObjectStore { serving, ctx, jobs_prefix: settings.jobs_prefix, runtime })
 }

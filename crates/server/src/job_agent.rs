@@ -17,6 +17,7 @@ use synod_api_etcd::EtcdApi;
 use synod_client::Access;
 use synod_http::{Body, Caller, InProcess, ListenConfig, Request, Router};
 use synod_jobs::agent::output::{OutputStream, length, read};
+use synod_jobs::logs::{LogFilter, search_stream};
 use synod_jobs::{AgentStop, MachineSettings, NodeSettings, run_node};
 use synod_kv_coordination::RequiredAccess;
 use synod_kv_runtime::MemberHandle;
@@ -132,8 +133,8 @@ pub fn spawn_agent(node: AgentConfig, data_dir: &Path) -> Outcome<AgentHandle> {
         shim_args: vec!["job".into(), "keep".into()],
     };
     let reporter = Reporter::new(&settings.endpoints, &settings.access);
-    let reporting =
-        tokio::spawn(reporter.report_tasks(settings.usage.clone(), settings.name.clone()));
+    let (usage, dir) = (settings.usage.clone(), settings.dir.clone());
+    let reporting = tokio::spawn(reporter.report_tasks(usage, settings.name.clone(), dir));
     let (stop, stopped) = oneshot::channel();
     let task = tokio::spawn(async move {
         let stopped = async { stopped.await.unwrap_or(AgentStop::Shutdown) };
@@ -221,7 +222,8 @@ fn not_found(why: &str) -> Response<Bytes> {
 }
 
 /// Returns a task's output from an offset: `?task=JOB.NUMBER.TOKEN&stream=stdout&from=0`. With
-/// `last=N`, starts at most N bytes before the end.
+/// `last=N`, starts at most N bytes before the end. With `lines=all` or `lines=follow`, returns the
+/// JSON of the lines that match the parameters of a [`LogFilter`].
 fn read_output(dir: &Path, query: &str) -> Response<Bytes> {
     let value = |wanted: &str| {
         let mut all = form_urlencoded::parse(query.as_bytes());
@@ -243,6 +245,20 @@ fn read_output(dir: &Path, query: &str) -> Response<Bytes> {
         return not_found("the query parameter `task` is missing; expected JOB.NUMBER.TOKEN");
     }
     let (dir, last) = (dir.join(&task), value("last").and_then(|last| last.parse().ok()));
+    if let Some(mode) = value("lines") {
+        let page = LogFilter::from_query(query).and_then(|filter| {
+            let page = search_stream(&dir, stream, from, mode == "follow", &filter);
+            let page = page.map_err(|e| format!("the output of {task} is not here: {e}"))?;
+            serde_json::to_vec(&page).map_err(|e| e.to_string())
+        });
+        let mut response = match page {
+            Ok(json) => Response::new(Bytes::from(json)),
+            Err(why) => return not_found(&why),
+        };
+        let kind = http::HeaderValue::from_static("application/json");
+        response.headers_mut().insert("content-type", kind);
+        return response;
+    }
     let end = last.and_then(|last: u64| Some(length(&dir, stream).ok()?.saturating_sub(last)));
     match read(&dir, stream, end.map_or(from, |end| end.max(from))) {
         Ok((from, bytes)) => {

@@ -288,6 +288,7 @@ async fn start_apis(
     status::route(&mut router, handle.clone());
     crate::job_api::logs::route(&mut router, keyspace, settings);
     crate::job_api::relay_secret::route(&mut router, keyspace);
+    crate::job_api::log_archive::start(&mut router, keyspace, objects, settings);
     crate::log_tail::route(&mut router);
     let actions = ConsoleActions::route(&mut router, handle, settings);
     let config = collector_config(context, load.clone(), zookeeper.clone(), everywhere.clone());

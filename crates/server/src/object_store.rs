@@ -76,6 +76,11 @@ impl ObjectStoreSlot {
         respond(status, kind, text)
     }
 
+    /// Returns a bucket for the node's own use, if it has an object store.
+    pub(crate) fn system_bucket(&self, name: &'static str) -> Option<synod_s3::SystemBucket> {
+        Some(self.0.get()?.system_bucket(name))
+    }
+
     /// Returns the number of replicas that this node should have but could not restore yet.
     pub fn lost_replicas(&self) -> u64 {
         self.0.get().map_or(0, |store| store.status().lost)

@@ -1,15 +1,20 @@
 //! Sends the series of balancers and tasks to the cluster's monitors, and receives them on a node.
+//! Also sends tasks' output to the log archive.
 
+use crate::job_api::log_archive::ARCHIVE_PATH;
 use http::StatusCode;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use synod_client::{Access, address_of};
 use synod_http::{Body, Caller, Request, Router, read_body};
+use synod_jobs::logs::{LineCount, LogShipper};
 use synod_jobs::{TaskResources, TaskSample, TaskUsage, now_ms};
 use synod_kv_coordination::RequiredAccess;
-use synod_metrics::{Family, Format, MetricsPage, counter, gauge};
+use synod_metrics::{Family, Format, MetricsPage, counter, gauge, requests};
 use synod_monitor::{Monitor, REPORT_BYTES_MAX, ReportKind};
+use synod_promql::quoted;
 use synod_proxy::Catalog;
 use tokio::time::MissedTickBehavior;
 
@@ -23,9 +28,28 @@ const DENIED_PAUSE: Duration = Duration::from_secs(60);
 const FAILURES_BEFORE_WARNING: u64 = 3;
 /// Maximum characters logged of a node's response.
 const REASON_MAX: usize = 200;
+/// Timeout for one node to store a log segment, and the pause after none has.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
+const ARCHIVE_PAUSE: Duration = Duration::from_secs(20);
+/// Maximum pairs of a container and a called instance in a node's report.
+const CALL_ROWS_MAX: usize = 1_000;
 
+const EXIT_CODE: &str = "synod_task_last_exit_code";
+const LOG_LINES: &str = "synod_service_log_lines_total";
+const LOG_METRICS: &[Family] =
+    &[counter(LOG_LINES, "Lines that a service has logged, by template.")];
+/// The families of [`machine_values`], in the same order.
+const MACHINE_METRICS: &[Family] = &[
+    gauge("synod_worker_cpus", "CPUs that a worker may use."),
+    counter("synod_worker_cpu_seconds_total", "CPU time of all programs on a worker's machine."),
+    gauge("synod_worker_load1", "The load average of a worker's machine over one minute."),
+    gauge("synod_worker_memory_bytes", "Memory of a worker's machine."),
+    gauge("synod_worker_memory_available_bytes", "Memory that programs can still take."),
+    gauge("synod_worker_disk_bytes", "Size of the file system with a worker's data."),
+    gauge("synod_worker_disk_free_bytes", "Free space in that file system."),
+];
 const RESTARTS: &str = "synod_task_restarts_total";
-/// The families of [`resource_values`] in the same order, and then the restarts.
+/// The families of [`resource_values`] in the same order, and then those about exits.
 const TASK_METRICS: &[Family] = &[
     counter("synod_task_cpu_seconds_total", "CPU time of a task's current run."),
     counter("synod_task_cpu_waiting_seconds_total", "Time that the run has waited for a CPU."),
@@ -34,6 +58,7 @@ const TASK_METRICS: &[Family] = &[
     gauge("synod_task_threads", "Threads of a task's processes."),
     gauge("synod_task_open_files", "File descriptors of a task's processes."),
     counter(RESTARTS, "Unexpected exits of an instance on this node."),
+    gauge(EXIT_CODE, "Exit code of the last unexpected exit, or 128 plus its signal."),
 ];
 
 fn resource_values(used: &TaskResources) -> [f64; 6] {
@@ -45,6 +70,22 @@ fn resource_values(used: &TaskResources) -> [f64; 6] {
         used.threads as f64,
         used.open_files as f64,
     ]
+}
+
+fn machine_values(dir: &Path) -> [Option<f64>; 7] {
+    let machine = synod_kv_runtime::machine::read(dir);
+    let (memory, available) = machine.memory.unzip();
+    let (disk, free) = machine.disk.unzip();
+    let [memory, available, disk, free] = [memory, available, disk, free].map(|n| Some(n? as f64));
+    let busy = std::fs::read_to_string("/proc/stat").ok().as_deref().and_then(busy_seconds);
+    [Some(machine.cores as f64), busy, machine.load, memory, available, disk, free]
+}
+
+/// Adds up the user, nice, system, IRQ and soft IRQ times of `/proc/stat`, in hundredths of a second.
+fn busy_seconds(stat: &str) -> Option<f64> {
+    let times: Vec<&str> = stat.lines().next()?.split_whitespace().collect();
+    let ticks = [1, 2, 3, 6, 7].into_iter().map(|i: usize| times.get(i)?.parse::<f64>().ok());
+    Some(ticks.sum::<Option<f64>>()? / 100.0)
 }
 
 /// Registers the endpoints that accept reports.
@@ -79,6 +120,7 @@ struct Failure {
 }
 
 /// Sends reports to one of a cluster's nodes, which relays them to the others.
+#[derive(Clone)]
 pub(crate) struct Reporter {
     endpoints: Vec<String>,
     access: Access,
@@ -99,9 +141,55 @@ impl Reporter {
         self.run(ReportKind::Requests, format!("{host}/{address}"), render).await;
     }
 
-    /// Reports the tasks of `node`, for as long as the future is polled.
-    pub(crate) async fn report_tasks(self, usage: Arc<TaskUsage>, node: String) {
-        self.run(ReportKind::Tasks, node, move || render_tasks(&usage.sample(now_ms()))).await;
+    /// Reports and archives the tasks of `node`, which are in `dir`, for as long as the future is
+    /// polled.
+    pub(crate) async fn report_tasks(self, usage: Arc<TaskUsage>, node: String, dir: PathBuf) {
+        let (counted, shipper) = (usage.clone(), LogShipper::new(&dir));
+        let tasks = move || render_machine(&dir) + &render_tasks(&usage.sample(now_ms()));
+        let lines = move || render_lines(&counted.count_lines(now_ms()));
+        tokio::join!(
+            self.clone().run(ReportKind::Tasks, node.clone(), tasks),
+            self.clone().run(ReportKind::Logs, node, lines),
+            self.archive_logs(shipper)
+        );
+    }
+
+    /// Sends each job's new lines to the archive. The shipper moves to a blocking thread for each step.
+    async fn archive_logs(mut self, mut shipper: LogShipper) -> Option<()> {
+        let (mut has_archive, mut jobs) = (false, Vec::new());
+        loop {
+            let Some(job) = jobs.pop() else {
+                tokio::time::sleep(INTERVAL).await;
+                (jobs, shipper) = blocking(move || (shipper.due_jobs(now_ms()), shipper)).await?;
+                continue;
+            };
+            let path = format!("{ARCHIVE_PATH}?job={job}");
+            // Asking first spares a cluster without an archive the work of compressing.
+            let mut sent =
+                if has_archive { Ok(()) } else { self.send(&path, &[], ARCHIVE_TIMEOUT).await };
+            if sent.is_ok() {
+                let prepared;
+                (prepared, shipper) = blocking(move || (shipper.prepare(&job), shipper)).await?;
+                let Ok(shipment) = prepared else { continue };
+                if !shipment.bytes.is_empty() {
+                    sent = self.send(&path, &shipment.bytes, ARCHIVE_TIMEOUT).await;
+                }
+                if sent.is_ok() {
+                    let commit = move || {
+                        shipper.commit(shipment, now_ms());
+                        shipper
+                    };
+                    shipper = blocking(commit).await?;
+                }
+            }
+            let had_archive = std::mem::replace(&mut has_archive, sent.is_ok());
+            if let Err(Failure { reason, is_denied }) = sent {
+                if had_archive {
+                    tracing::warn!(error = reason, "cannot archive the output of tasks; retrying");
+                }
+                tokio::time::sleep(if is_denied { DENIED_PAUSE } else { ARCHIVE_PAUSE }).await;
+            }
+        }
     }
 
     async fn run(
@@ -124,7 +212,8 @@ impl Reporter {
                 continue;
             }
             sequence += 1;
-            let sent = self.send(&format!("{path}&sequence={sequence}"), &page).await;
+            let sent =
+                self.send(&format!("{path}&sequence={sequence}"), page.as_bytes(), TIMEOUT).await;
             let Err(Failure { reason, is_denied }) = sent else {
                 (failures, has_warned) = (0, false);
                 continue;
@@ -143,12 +232,12 @@ impl Reporter {
         }
     }
 
-    async fn send(&mut self, path: &str, page: &str) -> Result<(), Failure> {
+    async fn send(&mut self, path: &str, body: &[u8], timeout: Duration) -> Result<(), Failure> {
         let mut failure = Failure { reason: "no endpoint is given".into(), is_denied: true };
         for _ in 0..self.endpoints.len() {
             let endpoint = &self.endpoints[self.preferred];
-            let sent = self.access.post(endpoint, path, page.as_bytes());
-            let (status, reason) = match tokio::time::timeout(TIMEOUT, sent).await {
+            let sent = self.access.post(endpoint, path, body);
+            let (status, reason) = match tokio::time::timeout(timeout, sent).await {
                 Ok(Ok((200..=299, ..))) => return Ok(()),
                 Ok(Ok((status, _, body))) => {
                     let text = String::from_utf8_lossy(&body);
@@ -172,13 +261,55 @@ impl Reporter {
     }
 }
 
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    tokio::task::spawn_blocking(work).await.ok()
+}
+
+fn render_machine(dir: &Path) -> String {
+    let mut page = MetricsPage::new(Format::Text);
+    page.describe(MACHINE_METRICS);
+    for (family, value) in MACHINE_METRICS.iter().zip(machine_values(dir)) {
+        page.samples(family.name, value.map(|value| ("", value)));
+    }
+    page.into_text()
+}
+
+fn render_lines(counts: &[LineCount]) -> String {
+    if counts.is_empty() {
+        return String::new();
+    }
+    let labels = |count: &LineCount| {
+        format!("service={},template={}", quoted(&count.service), quoted(&count.template))
+    };
+    let mut page = MetricsPage::new(Format::Text);
+    page.describe(LOG_METRICS);
+    page.samples(LOG_LINES, counts.iter().map(|count| (labels(count), count.lines)));
+    page.into_text()
+}
+
+/// Renders the requests that containers have sent.
+fn render_calls(samples: &[TaskSample]) -> String {
+    let mut rows = Vec::new();
+    for (sample, calls) in
+        samples.iter().flat_map(|one| one.calls.iter().map(move |calls| (one, calls)))
+    {
+        let names = [&calls.service, &calls.instance, &sample.job, &sample.instance];
+        let [service, task, caller, caller_task] = names.map(|name| quoted(name));
+        let labels =
+            format!("service={service},task={task},caller={caller},caller_task={caller_task}");
+        rows.push((labels, calls.tally()));
+    }
+    rows.truncate(CALL_ROWS_MAX);
+    requests::render(&rows)
+}
+
 /// Renders samples in the Prometheus text format. The receiver adds the label `node`.
 fn render_tasks(samples: &[TaskSample]) -> String {
     if samples.is_empty() {
         return String::new();
     }
     let labels = |sample: &TaskSample| {
-        let [job, task] = [&sample.job, &sample.instance].map(|name| synod_promql::quoted(name));
+        let [job, task] = [&sample.job, &sample.instance].map(|name| quoted(name));
         format!("service={job},task={task}")
     };
     let running: Vec<(String, [f64; 6])> = samples
@@ -187,11 +318,14 @@ fn render_tasks(samples: &[TaskSample]) -> String {
         .collect();
     let mut page = MetricsPage::new(Format::Text);
     page.describe(TASK_METRICS);
-    for (i, family) in TASK_METRICS.iter().filter(|family| family.name != RESTARTS).enumerate() {
+    for (i, family) in TASK_METRICS.iter().take_while(|family| family.name != RESTARTS).enumerate()
+    {
         page.samples(family.name, running.iter().map(|(labels, values)| (labels, values[i])));
     }
     page.samples(RESTARTS, samples.iter().map(|sample| (labels(sample), sample.restarts)));
-    page.into_text()
+    let exited = samples.iter().filter_map(|sample| Some((labels(sample), sample.last_exit_code?)));
+    page.samples(EXIT_CODE, exited);
+    page.into_text() + &render_calls(samples)
 }
 
 #[cfg(test)]
@@ -208,11 +342,13 @@ mod tests {
             threads: 5,
             open_files: 6,
         };
-        let sample = |instance: &str, restarts, resources| TaskSample {
+        let sample = |instance: &str, restarts: u64, resources| TaskSample {
             job: "web".into(),
             instance: instance.into(),
             restarts,
+            last_exit_code: (restarts > 0).then_some(137),
             resources,
+            calls: Vec::new(),
         };
         let page = render_tasks(&[sample("0@a", 0, Some(resources)), sample("1@\"", 2, None)]);
         let lines: Vec<&str> = page.lines().filter(|line| !line.starts_with('#')).collect();
@@ -225,6 +361,7 @@ mod tests {
             r#"synod_task_open_files{service="web",task="0@a"} 6"#,
             r#"synod_task_restarts_total{service="web",task="0@a"} 0"#,
             r#"synod_task_restarts_total{service="web",task="1@\""} 2"#,
+            r#"synod_task_last_exit_code{service="web",task="1@\""} 137"#,
         ];
         assert_eq!(lines, expected);
         assert_eq!(render_tasks(&[]), "");

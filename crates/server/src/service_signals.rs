@@ -88,6 +88,22 @@ fn task_signals() -> [Signal; 7] {
     ]
 }
 
+/// Returns the signal about log statements. Each is compared with the service's most frequent one,
+/// or with one line a second if that is more, so that rare lines of a quiet service count little.
+fn log_signal() -> Signal {
+    let rates = format!("sum by ({SERVICE}, template) (rate(synod_service_log_lines_total[20s]))");
+    let most = format!("clamp_min(max by ({SERVICE}) ({rates}), 1)");
+    Signal {
+        name: "the relative frequency of a log statement",
+        query: format!("{rates} / on ({SERVICE}) group_left {most}"),
+        owner_label: SERVICE,
+        instance_label: Some("template"),
+        kind: Kind::Log,
+        unit: Unit::Share,
+        thresholds: Thresholds { resolution: 0.1, ..Thresholds::NONE },
+    }
+}
+
 /// Returns all signals.
 pub(crate) fn all() -> Vec<Signal> {
     let traffic = Signal {
@@ -100,5 +116,5 @@ pub(crate) fn all() -> Vec<Signal> {
         thresholds: Thresholds { resolution: 1.0, ..Thresholds::NONE },
     };
     let requests = [None, Some(TASK)].into_iter().flat_map(request_signals);
-    requests.chain([traffic]).chain(task_signals()).collect()
+    requests.chain([traffic, log_signal()]).chain(task_signals()).collect()
 }

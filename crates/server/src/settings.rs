@@ -261,6 +261,10 @@ settings! {
     job_offer: String = String::new(), "SYNOD_JOB_OFFER", "LIST";
     /// Node attributes that jobs can select on, as comma-separated NAME=VALUE pairs [default: none]
     job_attributes: String = String::new(), "SYNOD_JOB_ATTRIBUTES", "LIST";
+    /// Maximum size of the archived logs of jobs, in compressed bytes; the job with the most loses its oldest first; 0 disables the archive [default: 1073741824]
+    job_log_bytes: u64 = 1 << 30, "SYNOD_JOB_LOG_BYTES", "BYTES";
+    /// Retention of the archived logs of jobs, in days; 0 disables the archive [default: 7]
+    job_log_days: u64 = 7, "SYNOD_JOB_LOG_DAYS", "DAYS";
     /// Threshold for reporting a slow request with a log line, an event and an exemplar, in milliseconds; 0 disables it [default: 100]
     slow_request_ms: u64 = EtcdConfig::default().slow_ms, "SYNOD_SLOW_REQUEST_MS", "MS";
     /// Disk space for recent per-second node reports, in bytes, capped at 1% of the disk; `synod explain` reads them when the nodes are down; 0 disables recording [default: 67108864]

@@ -1,5 +1,6 @@
 //! Streams a job's output.
 
+use super::log_search::SearchArgs;
 use super::output::OutputClient;
 use super::{show, with_timeout};
 use crate::Outcome;
@@ -10,6 +11,7 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 use synod_client::{Error, address_of};
 use synod_jobs::agent::output::OutputStream;
+use synod_jobs::logs::{LogFilter, parse_run};
 use synod_jobs::{JobClient, JobError, JobRecord, JobSnapshot, RunEnd, Stored, TaskState};
 use synod_server::job_agent::OFFSET_HEADER;
 use synod_supervisor::note;
@@ -99,6 +101,27 @@ impl LogReader {
         }
     }
 
+    /// Like [`LogReader::print`], but prints the archived copy if the node has none to give.
+    async fn print_any_copy(&mut self, outputs: &OutputClient) -> Outcome<bool> {
+        let why = match self.print(outputs).await {
+            Err(why) if self.offset == 0 => why,
+            printed => return printed,
+        };
+        let filter = LogFilter { run: Some(self.run.clone()), ..LogFilter::default() };
+        let job = parse_run(&self.run).map_or("", |(job, _)| job);
+        let page = outputs.search_archive(job, &filter).await.ok().flatten();
+        let Some(page) = page.filter(|page| !page.lines.is_empty()) else { return Err(why) };
+        let stream = self.stream;
+        let lines: Vec<_> = page.lines.into_iter().filter(|line| line.stream == stream).collect();
+        if !lines.is_empty() {
+            note(&format!("{why}; printing the archived copy, which may be incomplete"));
+        }
+        for line in &lines {
+            self.write(format!("{}\n", line.text).as_bytes());
+        }
+        Ok(!lines.is_empty())
+    }
+
     fn write(&mut self, bytes: &[u8]) {
         if self.prefix.is_empty() {
             return write_stream(self.to, bytes);
@@ -120,7 +143,7 @@ impl LogReader {
     }
 }
 
-fn write_stream(stream: OutputStream, bytes: &[u8]) {
+pub(super) fn write_stream(stream: OutputStream, bytes: &[u8]) {
     let written = match stream {
         OutputStream::Stdout => {
             std::io::stdout().write_all(bytes).and_then(|()| std::io::stdout().flush())
@@ -195,7 +218,13 @@ impl JobFollower {
                 }
                 Entry::Vacant(none) => none.insert(new()),
             };
-            match reader.print(&self.outputs).await {
+            // A job that is being run must not seem to have succeeded with a part of its output.
+            let printed = if over && self.merge_streams {
+                reader.print_any_copy(&self.outputs).await
+            } else {
+                reader.print(&self.outputs).await
+            };
+            match printed {
                 // Both streams fail for the same reason; report it once.
                 Err(reason) if over && self.last_messages.get(&Some(task)) != Some(&reason) => {
                     note(&reason);
@@ -336,7 +365,10 @@ pub(super) async fn print_logs(
     follow: bool,
 ) -> Outcome {
     let view = with_timeout(connect, jobs.view()).await?;
-    let known = view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
+    let Some(known) = view.jobs.get(name) else {
+        // The archive may have outlived the job.
+        return SearchArgs::default().run(connect, jobs, name, (task, is_stderr), false).await;
+    };
     if known.record.job.is_service && task.is_none() && !is_stderr {
         return service_logs(connect, jobs, name, follow).await;
     }
@@ -371,7 +403,7 @@ pub(super) async fn print_earlier_runs(
                 let mut reader =
                     LogReader::new(output.clone(), *stream, OutputStream::Stdout, String::new());
                 // Other runs may be on nodes that are still up.
-                if let Err(reason) = reader.print(&outputs).await {
+                if let Err(reason) = reader.print_any_copy(&outputs).await {
                     note(&reason);
                     break;
                 }
@@ -450,9 +482,11 @@ async fn task_logs(
                     String::new(),
                 ));
             }
-            if let Some(reader) = &mut reader {
-                reader.print(&outputs).await?;
-            }
+            match &mut reader {
+                Some(reader) if over || !follow => reader.print_any_copy(&outputs).await?,
+                Some(reader) => reader.print(&outputs).await?,
+                None => false,
+            };
         } else if !follow {
             let state = show::format_task_state(&view, &known.record, task);
             return Err(format!("task {task} of job {name:?} has written nothing: it {state}"));

@@ -3,11 +3,13 @@
 mod compose;
 mod deploy;
 mod drain;
+mod exec;
 mod hold;
 mod jobspec;
 mod jobspec_blocks;
 mod lifecycle_args;
 mod locality;
+mod log_search;
 mod logs;
 mod nodes;
 pub(crate) mod output;
@@ -77,7 +79,11 @@ enum JobCommand {
         /// first
         #[arg(long, conflicts_with = "follow")]
         earlier: bool,
+        #[command(flatten)]
+        search: log_search::SearchArgs,
     },
+    /// Run a command, or a shell, inside a running task, with its user and environment
+    Exec(exec::ExecArgs),
     /// Stop a job and wait for its tasks to exit; they are signalled, then killed after their grace
     /// period
     Stop {
@@ -230,6 +236,13 @@ impl JobArgs {
             JobCommand::Logs { job, task, stderr, earlier: true, .. } => {
                 let view = with_timeout(&connect, jobs.view()).await?;
                 logs::print_earlier_runs(&connect, &view, &job, (task, stderr)).await
+            }
+            JobCommand::Logs { job, task, stderr, follow, search, .. } if search.is_given() => {
+                search.run(&connect, &jobs, &job, (task, stderr), follow).await
+            }
+            JobCommand::Exec(args) => {
+                let view = with_timeout(&connect, jobs.view()).await?;
+                terminal::exit(args.run(&connect, &view).await?)
             }
             JobCommand::Logs { job, task, stderr, follow, .. } => {
                 logs::print_logs(&connect, &jobs, &job, (task, stderr), follow).await

@@ -1,15 +1,21 @@
 //! Fetches a task's output from the node or worker that keeps it, with a ticket if one is required.
 
+use crate::Outcome;
 use crate::client::{ConnectArgs, node_http};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use synod_client::Page;
+use std::time::Duration;
+use synod_client::{Page, address_of};
 use synod_jobs::agent::output::OutputStream;
+use synod_jobs::logs::{LogFilter, LogPage};
 use synod_server::job_agent::OUTPUT_PATH;
+use synod_server::job_api::log_archive::ARCHIVE_PATH;
 use synod_server::job_api::tickets::ISSUE_PATH;
 
 /// Bound on the ticket cache, because a command may follow a service for months.
 const TICKETS_MAX: usize = 20_000;
+/// A search of the archive may take this many times the command's timeout.
+const ARCHIVE_TIMEOUT_FACTOR: u32 = 6;
 
 /// A client for task output. Clones share the ticket cache.
 #[derive(Clone)]
@@ -36,7 +42,68 @@ impl OutputClient {
         stream: OutputStream,
         from: u64,
     ) -> std::io::Result<Page> {
-        let path = format!("{OUTPUT_PATH}?task={run}&stream={}&from={from}&ticket=", stream.name());
+        self.get(address, run, &format!("stream={}&from={from}", stream.name())).await
+    }
+
+    /// Searches the filter's stream of a run from an offset. Returns `None` if the node no longer
+    /// has the run.
+    pub(crate) async fn search(
+        &self,
+        address: &str,
+        run: &str,
+        filter: &LogFilter,
+        from: u64,
+        follow: bool,
+    ) -> Outcome<Option<LogPage>> {
+        let mode = if follow { "follow" } else { "all" };
+        let query = format!("lines={mode}&from={from}&{}", filter.to_query());
+        let within = Duration::from_secs(self.connect.timeout);
+        let why = match tokio::time::timeout(within, self.get(address, run, &query)).await {
+            Ok(Ok((200, _, body))) => match serde_json::from_slice(&body) {
+                Ok(page) => return Ok(Some(page)),
+                Err(_) => "its release cannot search output".into(),
+            },
+            Ok(Ok((404, ..))) => return Ok(None),
+            Ok(Ok((_, _, body))) => String::from_utf8_lossy(&body).trim_end().to_owned(),
+            Ok(Err(e)) => e.to_string(),
+            Err(elapsed) => elapsed.to_string(),
+        };
+        Err(format!("cannot search the node at {}: {why}", address_of(address)))
+    }
+
+    /// Searches a job's archived lines. Returns `None` if the cluster has no archive.
+    pub(crate) async fn search_archive(
+        &self,
+        job: &str,
+        filter: &LogFilter,
+    ) -> Outcome<Option<LogPage>> {
+        let job: String = form_urlencoded::byte_serialize(job.as_bytes()).collect();
+        let path = format!("{ARCHIVE_PATH}?job={job}&{}", filter.to_query());
+        let within =
+            Duration::from_secs(self.connect.timeout).saturating_mul(ARCHIVE_TIMEOUT_FACTOR);
+        let (mut failure, mut has_answered) = (None, false);
+        for endpoint in &self.connect.endpoints {
+            match tokio::time::timeout(within, node_http::get_bytes(endpoint, &path)).await {
+                Ok(Ok((200, _, body))) => {
+                    return serde_json::from_slice(&body).map_err(|e| e.to_string());
+                }
+                // A node without an object store, or of an older release.
+                Ok(Ok((404 | 501, ..))) => has_answered = true,
+                Ok(Ok((_, _, body))) => {
+                    failure = Some(String::from_utf8_lossy(&body).trim_end().to_owned())
+                }
+                Ok(Err(_)) | Err(_) => {}
+            }
+        }
+        match failure {
+            Some(why) => Err(format!("cannot search the log archive: {why}")),
+            None if has_answered => Ok(None),
+            None => Err("cannot search the log archive: no endpoint answers".into()),
+        }
+    }
+
+    async fn get(&self, address: &str, run: &str, query: &str) -> std::io::Result<Page> {
+        let path = format!("{OUTPUT_PATH}?task={run}&{query}&ticket=");
         let cached = self.tickets().get(run).cloned().unwrap_or_default();
         let response = node_http::get_bytes(address, &format!("{path}{cached}")).await?;
         if response.0 != 401 {

@@ -8,10 +8,12 @@
 //! The task's shim runs the [`Network`], so it works while no agent does. The agent tells it
 //! where services are through the files of a [`NameTable`].
 
+mod calls;
 mod names;
 mod namespace;
 mod relay;
 
+pub use calls::Calls;
 pub use names::{NameTable, Services};
 pub use relay::Endpoint;
 

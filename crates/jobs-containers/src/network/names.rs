@@ -105,7 +105,8 @@ mod tests {
     use super::*;
 
     fn services(names: &[&str]) -> Services {
-        let endpoint = |name: &str| Endpoint { address: format!("{name}:1"), key: String::new() };
+        let endpoint =
+            |name: &str| Endpoint { address: format!("{name}:1"), ..Endpoint::default() };
         names.iter().map(|name| (name.to_string(), vec![endpoint(name)])).collect()
     }
 

@@ -4,14 +4,16 @@
 //! network order. The answer is one byte. After [`CONNECTED`], the connection carries the programs'
 //! bytes unchanged. Relays of different releases talk to each other, so this must not change.
 
+use super::calls::{self, CallLog, Callee, MeteredStream};
 use super::namespace::Namespace;
 use super::{NameTable, NetworkSpec, OWN_ADDRESS, REDIRECT_PORT};
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -33,14 +35,24 @@ const KEEPALIVE_PROBES: u32 = 3;
 /// The buffer for each direction of a connection, bytes.
 const BUFFER_BYTES: usize = 16 << 10;
 const BACKLOG: u32 = 4_096;
+/// How often the counts of calls are passed to the agent.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The status under which a connection that reached no instance is counted.
+const UNAVAILABLE: u16 = 503;
 
 /// The relay of a service instance.
-#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Endpoint {
     /// Its `HOST:PORT`.
     pub address: String,
     /// Its secret.
     pub key: String,
+    /// Its job, for the request series.
+    #[serde(default)]
+    pub service: String,
+    /// Its name in the registry.
+    #[serde(default)]
+    pub instance: String,
 }
 
 impl Endpoint {
@@ -88,6 +100,9 @@ pub(super) struct Relay {
     connections: Arc<Semaphore>,
     /// Counts calls, so that they go to a service's instances in turn.
     turn: AtomicUsize,
+    calls: CallLog,
+    /// The job that each virtual address last led to, for the time when it has no instance.
+    last_called: Mutex<BTreeMap<Ipv4Addr, String>>,
 }
 
 impl Relay {
@@ -106,11 +121,24 @@ impl Relay {
             let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
             listeners.push((listen_on_host(address)?, Source::Published(target)));
         }
-        let relay = Arc::new(Relay { namespace, spec, connections, turn: AtomicUsize::new(0) });
+        let (turn, calls, last_called) = Default::default();
+        let relay = Arc::new(Relay { namespace, spec, connections, turn, calls, last_called });
+        tokio::spawn(relay.clone().save_calls());
         for (listener, source) in listeners {
             tokio::spawn(relay.clone().accept(listener, source));
         }
         Ok(())
+    }
+
+    async fn save_calls(self: Arc<Relay>) {
+        let mut saved = Vec::new();
+        loop {
+            sleep(SAVE_INTERVAL).await;
+            let latest = self.calls.snapshot();
+            if latest != saved && calls::save(&latest, &self.spec.dir).is_ok() {
+                saved = latest;
+            }
+        }
     }
 
     async fn accept(self: Arc<Relay>, listener: TcpListener, source: Source) {
@@ -135,8 +163,13 @@ impl Relay {
     }
 
     async fn serve(&self, client: &mut TcpStream, source: Source) -> io::Result<()> {
+        let mut called = None;
         let mut server = match source {
-            Source::Container => self.connect_to_service(client).await?,
+            Source::Container => {
+                let (server, callee) = self.connect_to_service(client).await?;
+                called = Some(callee);
+                server
+            }
             Source::Published(port) => self.connect_to_container(port).await?,
             Source::Relay => {
                 let key = self.spec.current_key();
@@ -153,8 +186,16 @@ impl Relay {
         };
         tune(client)?;
         tune(&server)?;
-        let copied =
-            copy_bidirectional_with_sizes(client, &mut server, BUFFER_BYTES, BUFFER_BYTES).await;
+        let copied = match called {
+            Some(callee) => {
+                let mut metered = MeteredStream::new(&mut server, &self.calls, callee);
+                copy_bidirectional_with_sizes(client, &mut metered, BUFFER_BYTES, BUFFER_BYTES)
+                    .await
+            }
+            None => {
+                copy_bidirectional_with_sizes(client, &mut server, BUFFER_BYTES, BUFFER_BYTES).await
+            }
+        };
         if copied.is_err() {
             let _ = server.set_zero_linger();
         }
@@ -169,7 +210,8 @@ impl Relay {
     }
 
     /// Connects to a healthy instance of the service that the container called.
-    async fn connect_to_service(&self, client: &TcpStream) -> io::Result<TcpStream> {
+    async fn connect_to_service(&self, client: &TcpStream) -> io::Result<(TcpStream, Callee)> {
+        let last_called = || self.last_called.lock().unwrap_or_else(PoisonError::into_inner);
         let called = sockopt::ip_original_dst(client)?;
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         let deadline = Instant::now() + INSTANCE_TIMEOUT;
@@ -178,14 +220,18 @@ impl Relay {
             let instances = table.instances(*called.ip()).ok_or(ErrorKind::HostUnreachable)?;
             let (last, first) = instances.split_at(turn % instances.len().max(1));
             for instance in first.iter().chain(last) {
+                last_called().insert(*called.ip(), instance.service.clone());
                 if let Ok(Ok(stream)) =
                     timeout(CONNECT_TIMEOUT, instance.connect(called.port())).await
                 {
-                    return Ok(stream);
+                    return Ok((stream, (instance.service.clone(), instance.instance.clone())));
                 }
             }
             sleep(RETRY_DELAY).await;
         }
+        let service = last_called().get(called.ip()).cloned().unwrap_or_default();
+        let waited_us = INSTANCE_TIMEOUT.as_micros() as u64;
+        self.calls.update(&(service, String::new()), |tally| tally.record(UNAVAILABLE, waited_us));
         Err(ErrorKind::TimedOut.into())
     }
 }
@@ -229,7 +275,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
         for (key, wanted) in [("right", Some(5_432)), ("wrong", None)] {
-            let endpoint = Endpoint { address: address.clone(), key: key.into() };
+            let endpoint =
+                Endpoint { address: address.clone(), key: key.into(), ..Endpoint::default() };
             let answer = async {
                 let (mut stream, _) = listener.accept().await.expect("a connection");
                 let port = read_request(&mut stream, "right").await.ok()?;

@@ -49,7 +49,7 @@ impl RunManifest {
 /// Removes everything but the output from a task's directory.
 pub(crate) fn clean_run_dir(dir: &Path) {
     let _ = fs::remove_dir_all(dir.join(WORK_DIR));
-    for file in [SOCKET, FINAL_REPORT, MANIFEST_FILE] {
+    for file in [SOCKET, super::exec::SOCKET, FINAL_REPORT, MANIFEST_FILE] {
         let _ = fs::remove_file(dir.join(file));
     }
 }

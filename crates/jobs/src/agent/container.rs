@@ -198,6 +198,7 @@ impl Container {
         // The runtime moves only the container's process into the cgroups.
         spec.procs_files = Vec::new();
         spec.stop_signal = spec.stop_signal.or(files.config.stop_signal());
+        spec.container_exec = containers.runtime.exec_words(&name);
         spec.pid_file = Some(ContainerRuntime::pid_file(&dir));
         let (runtime, image) = (containers.runtime.clone(), image.name.clone());
         Ok(Some(Container { runtime, name, image, dir, _pinned_image: Some(files), _names }))

@@ -139,11 +139,13 @@ fn isolated_jobs(records: &Mirror) -> Vec<Job> {
     isolated.map(|record| record.job).collect()
 }
 
-fn instances_of(instances: &Mirror, job: &str) -> Vec<InstanceRecord> {
+fn instances_of(instances: &Mirror, job: &str) -> Vec<(String, InstanceRecord)> {
     let prefix = Bytes::from(instance_key(job, ""));
     let from_prefix = instances.entries().range(prefix.clone()..);
     let own = from_prefix.take_while(|(key, _)| key.starts_with(&prefix));
-    own.filter_map(|(_, entry)| InstanceRecord::decode(&entry.value)).collect()
+    let name = |key: &Bytes| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
+    own.filter_map(|(key, entry)| Some((name(key), InstanceRecord::decode(&entry.value)?)))
+        .collect()
 }
 
 async fn publish(mut updates: Updates, application: String, bundle: PathBuf) {

@@ -117,7 +117,8 @@ impl IsolatedTask {
         if address.ip().is_unspecified() {
             address.set_ip(Ipv4Addr::LOCALHOST.into());
         }
-        let endpoint = Endpoint { address: address.to_string(), key: self.network.current_key() };
+        let (address, key) = (address.to_string(), self.network.current_key());
+        let endpoint = Endpoint { address, key, ..Endpoint::default() };
         let mut ports: Vec<u16> = published.iter().map(|(_, target)| *target).collect();
         if ports.is_empty() {
             ports.push(0);

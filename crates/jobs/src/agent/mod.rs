@@ -4,6 +4,7 @@ pub(crate) mod adopt;
 pub mod cgroups;
 pub(crate) mod container;
 pub(crate) mod directory;
+pub mod exec;
 pub(crate) mod fingerprint;
 pub(crate) mod health;
 pub(crate) mod isolated;

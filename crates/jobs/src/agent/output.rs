@@ -1,20 +1,32 @@
 //! Task output, stored in rotating files named after their starting offset in the stream. A reader
 //! can thus resume at an offset and detect gaps.
+//!
+//! Each file has an index beside it: pairs of an offset and the time at which it was written, both
+//! as eight bytes in network order.
 
+use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 use synod_disk::{CacheEntry, EvictableCache, SpaceClaim, WriteClass};
 
 /// Maximum file size, bytes.
 const FILE_BYTES: u64 = 4 << 20;
 /// Maximum files per stream. Rotation removes the oldest.
 const FILES_MAX: usize = 4;
+/// Writes that follow an indexed one this closely get its time, ms.
+const TIME_RESOLUTION_MS: u64 = 10;
+/// Maximum entries in an index. Then a new file begins.
+const TIMES_MAX: usize = 64 << 10;
+const TIME_ENTRY_BYTES: usize = 16;
 /// Maximum bytes returned by one read.
 pub const READ_MAX: usize = 1 << 20;
 
 /// One of a task's two streams.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[serde(rename_all = "lowercase")]
 pub enum OutputStream {
     /// Its standard output.
     Stdout,
@@ -23,6 +35,9 @@ pub enum OutputStream {
 }
 
 impl OutputStream {
+    /// Both streams.
+    pub const BOTH: [OutputStream; 2] = [OutputStream::Stdout, OutputStream::Stderr];
+
     /// Returns the name used in file names and URLs.
     pub fn name(self) -> &'static str {
         match self {
@@ -34,6 +49,19 @@ impl OutputStream {
 
 fn file_path(dir: &Path, stream: OutputStream, start: u64) -> PathBuf {
     dir.join(format!("{}.{start:020}", stream.name()))
+}
+
+/// Returns the path of an output file's index.
+fn index_path(file: &Path) -> PathBuf {
+    let mut path = file.as_os_str().to_owned();
+    path.push(".times");
+    path.into()
+}
+
+/// Removes an output file and its index.
+fn remove_with_index(file: &Path) -> io::Result<()> {
+    let _ = std::fs::remove_file(index_path(file));
+    std::fs::remove_file(file)
 }
 
 /// Returns the sorted starting offsets of a stream's files.
@@ -54,8 +82,17 @@ pub struct OutputWriter {
     stream: OutputStream,
     /// The current offset in the stream.
     written: u64,
-    file: Option<File>,
+    file: Option<OpenFile>,
     file_bytes: u64,
+    /// The time of the last entry in an index, ms.
+    indexed_ms: u64,
+}
+
+/// The file that is being written.
+struct OpenFile {
+    data: File,
+    index: File,
+    entries: usize,
 }
 
 impl OutputWriter {
@@ -64,18 +101,30 @@ impl OutputWriter {
         OutputWriter::with_file_size(dir, stream, FILE_BYTES)
     }
 
-    fn with_file_size(dir: &Path, stream: OutputStream, file_bytes: u64) -> OutputWriter {
-        OutputWriter { dir: dir.to_owned(), stream, written: 0, file: None, file_bytes }
+    pub(crate) fn with_file_size(
+        dir: &Path,
+        stream: OutputStream,
+        file_bytes: u64,
+    ) -> OutputWriter {
+        OutputWriter {
+            dir: dir.to_owned(),
+            stream,
+            written: 0,
+            file: None,
+            file_bytes,
+            indexed_ms: 0,
+        }
     }
 
     /// Appends bytes. Bytes that cannot be written are skipped, leaving a gap in the offsets.
-    pub fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+    pub fn write(&mut self, mut bytes: &[u8], now_ms: u64) -> io::Result<()> {
         while !bytes.is_empty() {
             let room = self.file_bytes - self.written % self.file_bytes;
             let (now, rest) = bytes.split_at(bytes.len().min(room as usize));
-            let done = self.write_into_file(now);
+            let done = self.write_into_file(now, now_ms);
             self.written += now.len() as u64;
-            if done.is_err() || self.written.is_multiple_of(self.file_bytes) {
+            let is_index_full = self.file.as_ref().is_some_and(|file| file.entries >= TIMES_MAX);
+            if done.is_err() || is_index_full || self.written.is_multiple_of(self.file_bytes) {
                 // Start a new file, so that its name matches the offset.
                 self.file = None;
             }
@@ -104,15 +153,15 @@ impl OutputWriter {
     }
 
     fn remove(&self, start: u64) -> io::Result<()> {
-        match std::fs::remove_file(file_path(&self.dir, self.stream, start)) {
+        match remove_with_index(&file_path(&self.dir, self.stream, start)) {
             // The agent has evicted it.
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed,
         }
     }
 
-    fn write_into_file(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let _claim = self.claim(bytes.len())?;
+    fn write_into_file(&mut self, bytes: &[u8], now_ms: u64) -> io::Result<()> {
+        let _claim = self.claim(bytes.len() + TIME_ENTRY_BYTES)?;
         let file = match &mut self.file {
             Some(file) => file,
             None => {
@@ -120,11 +169,57 @@ impl OutputWriter {
                 for old in all.iter().take((all.len() + 1).saturating_sub(FILES_MAX)) {
                     self.remove(*old)?;
                 }
-                let new = File::create(file_path(&self.dir, self.stream, self.written))?;
-                self.file.insert(new)
+                let path = file_path(&self.dir, self.stream, self.written);
+                let (data, index) = (File::create(&path)?, File::create(index_path(&path))?);
+                self.file.insert(OpenFile { data, index, entries: 0 })
             }
         };
-        file.write_all(bytes)
+        // The entry comes first, so that a reader never sees data without it.
+        if file.entries == 0 || now_ms.abs_diff(self.indexed_ms) >= TIME_RESOLUTION_MS {
+            file.index.write_all(&[self.written.to_be_bytes(), now_ms.to_be_bytes()].concat())?;
+            (file.entries, self.indexed_ms) = (file.entries + 1, now_ms);
+        }
+        file.data.write_all(bytes)
+    }
+}
+
+/// Looks up when bytes of a stream were written. They must have been read before it is first used.
+pub(crate) struct WriteTimes<'a> {
+    dir: &'a Path,
+    stream: OutputStream,
+    /// The offsets of the file whose index is loaded.
+    loaded: Range<u64>,
+    index: Vec<u8>,
+    /// The file's modification time, for the output of older releases, which has no index.
+    modified_ms: u64,
+}
+
+impl<'a> WriteTimes<'a> {
+    pub fn new(dir: &'a Path, stream: OutputStream) -> WriteTimes<'a> {
+        WriteTimes { dir, stream, loaded: 0..0, index: Vec::new(), modified_ms: 0 }
+    }
+
+    /// Returns the time of the byte at `offset`, Unix time, ms.
+    pub fn at(&mut self, offset: u64) -> u64 {
+        if !self.loaded.contains(&offset) {
+            let starts = file_offsets(self.dir, self.stream).unwrap_or_default();
+            let (earlier, later) =
+                starts.split_at(starts.partition_point(|start| *start <= offset));
+            let start = earlier.last().copied().unwrap_or(0);
+            self.loaded = start..later.first().copied().unwrap_or(u64::MAX);
+            let path = file_path(self.dir, self.stream, start);
+            self.index = std::fs::read(index_path(&path)).unwrap_or_default();
+            let modified = path.metadata().and_then(|file| file.modified()).ok();
+            let modified = modified.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+            self.modified_ms = modified.map_or_else(crate::now_ms, |time| time.as_millis() as u64);
+        }
+        let (entries, _) = self.index.as_chunks::<TIME_ENTRY_BYTES>();
+        let pair = |entry: &[u8; TIME_ENTRY_BYTES]| {
+            let both = u128::from_be_bytes(*entry);
+            ((both >> 64) as u64, both as u64)
+        };
+        let earlier = &entries[..entries.partition_point(|entry| pair(entry).0 <= offset)];
+        earlier.last().map_or(self.modified_ms, |entry| pair(entry).1)
     }
 }
 
@@ -140,7 +235,7 @@ impl EvictableCache for OutputCache {
         let mut entries = Vec::new();
         for task in std::fs::read_dir(&self.0).into_iter().flatten().flatten() {
             let dir = task.path();
-            for stream in [OutputStream::Stdout, OutputStream::Stderr] {
+            for stream in OutputStream::BOTH {
                 let mut starts = file_offsets(&dir, stream).unwrap_or_default();
                 if may_be_running(&dir) {
                     // Its shim writes to the last file.
@@ -161,7 +256,7 @@ impl EvictableCache for OutputCache {
     }
 
     fn evict(&self, entry: &Path) -> io::Result<bool> {
-        std::fs::remove_file(entry).map(|()| true)
+        remove_with_index(entry).map(|()| true)
     }
 }
 
@@ -213,7 +308,7 @@ mod tests {
         for task in [&ended, &running] {
             std::fs::create_dir(task).expect("a folder");
             OutputWriter::with_file_size(task, OutputStream::Stdout, 10)
-                .write(&[0; 25])
+                .write(&[0; 25], 0)
                 .expect("room");
         }
         std::fs::write(running.join(crate::agent::shim::SOCKET), "").expect("a file");
@@ -233,7 +328,7 @@ mod tests {
         let mut writer = OutputWriter::with_file_size(dir, OutputStream::Stdout, 10);
         let all: Vec<u8> = (0..=255).collect();
         for piece in all.chunks(7) {
-            writer.write(piece).expect("it is written");
+            writer.write(piece, 0).expect("it is written");
         }
         let files = file_offsets(dir, OutputStream::Stdout).expect("files");
         assert_eq!(files, [220, 230, 240, 250]);

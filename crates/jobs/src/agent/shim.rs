@@ -5,10 +5,10 @@
 //! agent. The protocol is one JSON value per line. The next agent may be a later release, so
 //! messages can only be added.
 
-use crate::RunEnd;
 use crate::agent::output::{OutputStream, OutputWriter};
 use crate::agent::run_as::RunAs;
-use crate::agent::{main_process, volumes};
+use crate::agent::{exec, main_process, volumes};
+use crate::{RunEnd, now_ms};
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -101,9 +101,28 @@ pub struct LaunchSpec {
     /// If the command is a container runtime: the file to which it writes the ID of the main process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pid_file: Option<PathBuf>,
+    /// For a container: the words that precede a further command in it. Its name is the last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub container_exec: Vec<String>,
 }
 
 impl LaunchSpec {
+    /// Builds a command that runs `words` with the task's user, environment, directory and cgroups.
+    pub(crate) fn command_for(
+        &self,
+        exec_args: &[String],
+        words: &[String],
+    ) -> io::Result<Command> {
+        let mut command = Command::new("/proc/self/exe");
+        command.args(exec_args);
+        if let Some(user) = &self.run_as {
+            command.arg("--run-as").arg(serde_json::to_string(user)?);
+        }
+        command.args(&self.procs_files).arg("--").args(words);
+        command.env_clear().envs(&self.env).current_dir(self.dir.join(WORK_DIR));
+        Ok(command)
+    }
+
     fn grace_period(&self) -> Duration {
         self.grace_ms.map_or(GRACE_PERIOD, Duration::from_millis)
     }
@@ -142,6 +161,9 @@ pub fn exec_task(
         if let Err(e) = std::fs::write(procs_file, "0") {
             return (EXIT_NOT_EXECUTABLE, format!("cannot enter {}: {e}", procs_file.display()));
         }
+    }
+    if let Err(e) = exec::take_terminal() {
+        return (EXIT_NOT_EXECUTABLE, format!("cannot take over the terminal: {e}"));
     }
     // Unlike the node's own files, a task's files are world-readable.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
@@ -307,13 +329,9 @@ async fn run_task(
     let work = spec.dir.join(WORK_DIR);
     std::fs::create_dir_all(&work)
         .map_err(|e| io::Error::other(format!("{}: {e}", work.display())))?;
-    let mut command = Command::new("/proc/self/exe");
-    command.args(exec_args);
-    if let Some(user) = &spec.run_as {
-        command.arg("--run-as").arg(serde_json::to_string(user)?);
-    }
-    command.args(&spec.procs_files).arg("--").args(&spec.command);
-    command.env_clear().envs(&spec.env).current_dir(&work);
+    // A task runs even if its socket cannot be created.
+    let sessions = exec::listen(&spec.dir).ok();
+    let mut command = spec.command_for(exec_args, &spec.command)?;
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut program = Program::start(&mut command, Tracking::All)?;
     // If the shim is killed, the parent-death signal reaches only the task's first process.
@@ -330,6 +348,7 @@ async fn run_task(
     let end = tokio::select! {
         end = supervise(&program, spec, agent, gaps) => end,
         never = main_process::watch(&program, spec.pid_file.as_deref()) => match never {},
+        never = exec::serve(sessions, exec_args, spec) => match never {},
         error = network_failure(&mut network) => Err(error),
     };
     program.kill();
@@ -417,7 +436,7 @@ async fn copy_output(
     let mut failed = false;
     while let Ok(count @ 1..) = pipe.read(&mut bytes).await {
         // A full disk leaves a gap in the output but does not stop the task.
-        if let (Err(e), false) = (writer.write(&bytes[..count]), failed) {
+        if let (Err(e), false) = (writer.write(&bytes[..count], now_ms()), failed) {
             let _ = gap.try_send(e.to_string());
             failed = true;
         }

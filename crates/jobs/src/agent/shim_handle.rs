@@ -24,15 +24,19 @@ pub(crate) struct ShimHandle {
     unread: Vec<u8>,
 }
 
-/// Calls `act` with a short path to the shim's socket, since the real path may exceed the limit
-/// for socket addresses.
-fn with_socket_path<T>(dir: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+/// Calls `act` with a short path to a socket in `dir`, since the real path may exceed the limit for
+/// socket addresses.
+pub(crate) fn with_short_path<T>(
+    dir: &Path,
+    name: &str,
+    act: impl FnOnce(&Path) -> io::Result<T>,
+) -> io::Result<T> {
     let dir = File::open(dir)?;
-    act(Path::new(&format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd())))
+    act(Path::new(&format!("/proc/self/fd/{}/{name}", dir.as_raw_fd())))
 }
 
 fn connect(dir: &Path) -> io::Result<UnixStream> {
-    let stream = with_socket_path(dir, |socket| BlockingStream::connect(socket))?;
+    let stream = with_short_path(dir, SOCKET, |socket| BlockingStream::connect(socket))?;
     stream.set_nonblocking(true)?;
     UnixStream::from_std(stream)
 }
@@ -41,7 +45,7 @@ impl ShimHandle {
     /// Starts a shim for the task in `dir` by running this binary with `arguments`.
     pub fn start(arguments: &[String], dir: &Path) -> io::Result<ShimHandle> {
         fs::create_dir_all(dir)?;
-        let listener = with_socket_path(dir, |socket| UnixListener::bind(socket))?;
+        let listener = with_short_path(dir, SOCKET, |socket| UnixListener::bind(socket))?;
         fs::set_permissions(dir.join(SOCKET), Permissions::from_mode(0o600))?;
         let stream = Some(connect(dir)?);
         // `/proc/self/exe` works even if the binary was replaced. The distinct name spares shims
@@ -120,7 +124,7 @@ mod tests {
         let dir = all.path().join("x".repeat(200));
         fs::create_dir(&dir).expect("a folder");
         let listener =
-            with_socket_path(&dir, |socket| UnixListener::bind(socket)).expect("a socket");
+            with_short_path(&dir, SOCKET, |socket| UnixListener::bind(socket)).expect("a socket");
         let mut shim = ShimHandle::find(&dir, 0).expect("it listens");
         let (mut stream, _) = listener.accept().expect("its agent");
         stream.write_all(b"\"of_a_later_release\"\n\"began\"\n\"alo").expect("written");

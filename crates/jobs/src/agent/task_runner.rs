@@ -220,7 +220,7 @@ impl TaskRunner {
         stop_reason: Option<StopReason>,
     ) -> TaskRecord {
         if job.is_service && stop_reason.is_none() {
-            self.count_restart();
+            self.count_restart(&run);
         }
         let ran = RunInfo {
             node: self.shared.settings.name.clone(),
@@ -356,6 +356,7 @@ impl TaskRunner {
             volumes: Vec::new(),
             run_as: None,
             pid_file: None,
+            container_exec: Vec::new(),
         }
     }
 

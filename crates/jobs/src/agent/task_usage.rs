@@ -1,14 +1,18 @@
-//! The resources that a node's tasks use, as series.
+//! What a node's tasks use, call and log, as series.
 
 use crate::agent::cgroups::Enforcement;
+use crate::agent::container::bundle_dir;
 use crate::agent::process_stats::{ProcessTree, Reading};
 use crate::agent::registration::instance_name;
 use crate::agent::task_runner::TaskRunner;
+use crate::logs::{LineCount, LogCounter};
+use crate::model::run_outcome::RunOutcome;
 use crate::model::runs::run_name;
-use crate::{Job, now_ms};
+use crate::{Job, RunEnd, now_ms};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use synod_jobs_containers::Calls;
 
 /// Maximum tasks reported per node. Services come first.
 const TASKS_MAX: usize = 1_000;
@@ -16,6 +20,10 @@ const TASKS_MAX: usize = 1_000;
 const BATCH_AGE_MIN_MS: u64 = 60_000;
 /// How long the restarts of a task that is not running are reported. Exceeds the longest backoff.
 const RESTARTS_RETENTION_MS: u64 = 120_000;
+/// A run that was placed longer ago than this may have been adopted.
+const FRESH_RUN_MS: u64 = 10_000;
+/// The variable by which a service keeps its log templates out of the series, with `off`.
+const TEMPLATES_VARIABLE: &str = "SYNOD_LOG_TEMPLATES";
 
 /// The job name and instance name of a task.
 type TaskName = (String, String);
@@ -29,8 +37,12 @@ pub struct TaskSample {
     pub instance: String,
     /// How often the task has ended on this node without being asked to.
     pub restarts: u64,
+    /// The exit code of the last such end, or 128 plus its signal.
+    pub last_exit_code: Option<i32>,
     /// `None` while the task is not running.
     pub resources: Option<TaskResources>,
+    /// The requests that its current run has sent, if it is an isolated container.
+    pub calls: Vec<Calls>,
 }
 
 /// The resources of a running task.
@@ -81,6 +93,8 @@ struct Run {
     shim_pid: i32,
     cgroup: Option<(Enforcement, PathBuf)>,
     memory_limit: u64,
+    /// The bundle directory of an isolated container.
+    bundle: Option<PathBuf>,
     totals: Mutex<Totals>,
 }
 
@@ -91,11 +105,25 @@ struct Entry {
     /// When the current run was placed, or else when the last one ended.
     since_ms: u64,
     restarts: u64,
+    last_exit_code: Option<i32>,
+}
+
+/// A run whose lines are to be counted.
+#[derive(Debug)]
+struct NewLog {
+    service: String,
+    dir: PathBuf,
+    is_adopted: bool,
 }
 
 /// The tasks of a node. The agent registers them, and the owner of the agent samples them.
 #[derive(Default, Debug)]
-pub struct TaskUsage(Mutex<BTreeMap<TaskName, Entry>>);
+pub struct TaskUsage {
+    tasks: Mutex<BTreeMap<TaskName, Entry>>,
+    /// Passes runs to `lines`, which is locked while files are read.
+    new_logs: Mutex<Vec<NewLog>>,
+    lines: Mutex<LogCounter>,
+}
 
 /// Keeps a run registered until dropped.
 pub(crate) struct TrackedRun<'a> {
@@ -117,7 +145,7 @@ impl Drop for TrackedRun<'_> {
 
 impl TaskUsage {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<TaskName, Entry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn track(&self, name: TaskName, run: Run, is_batch: bool, since_ms: u64) -> TrackedRun<'_> {
@@ -127,10 +155,20 @@ impl TaskUsage {
         TrackedRun { usage: self, name, shim_pid }
     }
 
-    fn count_restart(&self, name: TaskName, now_ms: u64) {
+    fn count_restart(&self, name: TaskName, exit_code: Option<i32>, now_ms: u64) {
         let mut tasks = self.lock();
         let entry = tasks.entry(name).or_default();
         (entry.restarts, entry.since_ms) = (entry.restarts + 1, now_ms);
+        entry.last_exit_code = exit_code;
+    }
+
+    /// Counts the services' lines. Reads files, so it must not run on an async worker thread.
+    pub fn count_lines(&self, now_ms: u64) -> Vec<LineCount> {
+        let new =
+            std::mem::take(&mut *self.new_logs.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        new.into_iter().for_each(|log| lines.follow(log.service, log.dir, log.is_adopted));
+        lines.update(now_ms)
     }
 
     /// Measures all tasks. Reads files, so it must not run on an async worker thread.
@@ -140,15 +178,26 @@ impl TaskUsage {
             let age_ms = now_ms.saturating_sub(entry.since_ms);
             let keep = entry.run.is_some() || entry.restarts > 0 && age_ms <= RESTARTS_RETENTION_MS;
             if keep && (!entry.is_batch || age_ms >= BATCH_AGE_MIN_MS) {
-                due.push((entry.is_batch, name.clone(), entry.restarts, entry.run.clone()));
+                let sample = TaskSample {
+                    job: name.0.clone(),
+                    instance: name.1.clone(),
+                    restarts: entry.restarts,
+                    last_exit_code: entry.last_exit_code,
+                    resources: None,
+                    calls: Vec::new(),
+                };
+                due.push((entry.is_batch, sample, entry.run.clone()));
             }
             keep
         });
         due.sort_by_key(|(is_batch, ..)| *is_batch);
         let (mut tree, mut samples) = (None, Vec::new());
-        for (_, (job, instance), restarts, run) in due.into_iter().take(TASKS_MAX) {
-            let resources = run.and_then(|run| run.measure(&mut tree));
-            samples.push(TaskSample { job, instance, restarts, resources });
+        for (_, mut sample, run) in due.into_iter().take(TASKS_MAX) {
+            if let Some(run) = run {
+                sample.resources = run.measure(&mut tree);
+                sample.calls = run.bundle.as_deref().map(Calls::load).unwrap_or_default();
+            }
+            samples.push(sample);
         }
         samples
     }
@@ -176,11 +225,19 @@ impl TaskRunner {
     /// Has this run measured until the guard is dropped.
     pub(crate) fn track_usage(&self, job: &Job, shim_pid: i32) -> TrackedRun<'_> {
         let cgroups = &self.shared.cgroups;
-        let dir = cgroups.memory_dir(&run_name(&self.job, self.task, self.token));
+        let name = run_name(&self.job, self.task, self.token);
+        let (dir, run_dir) = (cgroups.memory_dir(&name), self.shared.settings.dir.join(&name));
+        if job.is_service && job.env.get(TEMPLATES_VARIABLE).is_none_or(|value| value != "off") {
+            let is_adopted = now_ms().saturating_sub(self.grant.since_ms) > FRESH_RUN_MS;
+            let log = NewLog { service: self.job.clone(), dir: run_dir.clone(), is_adopted };
+            let new_logs = &self.shared.settings.usage.new_logs;
+            new_logs.lock().unwrap_or_else(PoisonError::into_inner).push(log);
+        }
         let run = Run {
             shim_pid,
             cgroup: dir.map(|dir| (cgroups.level(), dir)),
             memory_limit: job.memory_max.unwrap_or(self.grant.memory),
+            bundle: job.isolation.as_ref().map(|_| bundle_dir(&run_dir)),
             totals: Mutex::default(),
         };
         self.shared.settings.usage.track(
@@ -192,8 +249,14 @@ impl TaskRunner {
     }
 
     /// Counts an end of a service's instance that nobody asked for.
-    pub(crate) fn count_restart(&self) {
-        self.shared.settings.usage.count_restart(self.usage_name(), now_ms());
+    pub(crate) fn count_restart(&self, run: &RunOutcome) {
+        let exit_code = match run {
+            RunOutcome::Ended { end: RunEnd::Exited { code }, .. } => Some(*code),
+            RunOutcome::Ended { end: RunEnd::Signalled { signal }, .. } => Some(128 + signal),
+            RunOutcome::Ended { end: RunEnd::OutOfMemory { .. }, .. } => Some(128 + libc::SIGKILL),
+            _ => None,
+        };
+        self.shared.settings.usage.count_restart(self.usage_name(), exit_code, now_ms());
     }
 }
 
@@ -222,6 +285,7 @@ mod tests {
             shim_pid,
             cgroup: Some((Enforcement::CgroupV2, "/nonexistent".into())),
             memory_limit: 0,
+            bundle: None,
             totals: Mutex::default(),
         };
         let reported = |at_ms| -> Vec<String> {
@@ -234,7 +298,7 @@ mod tests {
         assert_eq!(reported(1), ["web 0"]);
         assert_eq!(reported(BATCH_AGE_MIN_MS), ["web 0", "batch 0"]);
         drop((batch, new));
-        usage.count_restart(name("web"), 5);
+        usage.count_restart(name("web"), Some(1), 5);
         assert_eq!(reported(RESTARTS_RETENTION_MS), ["web 1"]);
         assert!(reported(2 * RESTARTS_RETENTION_MS).is_empty());
     }

@@ -1,5 +1,6 @@
 //! Exponential backoff for restarting service tasks.
 
+use crate::Attempt;
 use crate::model::spec::is_zero;
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +30,18 @@ pub struct RestartBackoff {
     /// The tail of the last run's stderr.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub stderr: String,
+    /// The run with which these consecutive exits began. Later ones often fail only because of it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_failure: Option<Box<FailedRun>>,
+}
+
+/// A run that ended without being asked to.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct FailedRun {
+    /// Where and how it ended.
+    pub run: Attempt,
+    /// The tail of its stderr.
+    pub stderr: String,
 }
 
 /// Returns the delay after `ends` consecutive exits: none after the first, then 1, 2, 4 s and so
@@ -50,12 +63,13 @@ impl RestartBackoff {
     ) -> RestartBackoff {
         let same =
             |previous: &&RestartBackoff| ran_ms < RESET_AFTER_MS && previous.version == version;
-        let consecutive = previous.filter(same).map_or(0, |previous| previous.exits);
-        let exits = consecutive.saturating_add(1);
+        let previous = previous.filter(same);
+        let exits = previous.map_or(0, |previous| previous.exits).saturating_add(1);
         RestartBackoff {
             version,
             exits,
             from_ms: at_ms.saturating_add(delay_ms(exits)),
+            first_failure: previous.and_then(|previous| previous.first_failure.clone()),
             ..RestartBackoff::default()
         }
     }

@@ -1,10 +1,12 @@
 //! Computes a task's next state after a run ends, from what its agent observed.
 
-use crate::{Attempt, RestartBackoff, RunEnd, StopReason, TaskRecord, TaskState};
+use crate::{Attempt, FailedRun, RestartBackoff, RunEnd, StopReason, TaskRecord, TaskState};
 
 /// The most bytes of an error that are logged and recorded. Errors can quote an image or a command, and
 /// the cluster refuses a record that is too large.
 const ERROR_MAX: usize = 1_024;
+/// The most bytes of stderr that a record keeps of a crash loop's first run.
+const FIRST_STDERR_MAX: usize = 1_024;
 const ELLIPSIS: &str = " ... ";
 
 /// Cuts the middle out of a long error: its start names the subject, and its end the cause.
@@ -86,8 +88,13 @@ pub(crate) fn task_record(
         (None, RunOutcome::Ended { end, stderr }) if policy.is_service => {
             let (end, mut record) = requeue(end, false);
             let last = previous.and_then(|previous| previous.backoff.as_ref());
-            let last =
+            let mut last =
                 RestartBackoff::after_run(last, version, at_ms.saturating_sub(since_ms), at_ms);
+            if let Some(run) = record.attempts.last().filter(|_| last.exits == 1).cloned() {
+                let from = stderr.ceil_char_boundary(stderr.len().saturating_sub(FIRST_STDERR_MAX));
+                last.first_failure =
+                    Some(Box::new(FailedRun { run, stderr: stderr[from..].into() }));
+            }
             record.backoff = Some(RestartBackoff { address, token, stderr, ..last });
             return (end, record);
         }

@@ -73,10 +73,19 @@ pub async fn remove(ctx: &StoreContext, key: &str) -> S3Result<()> {
     commit_write(ctx, (BUCKET, key), ObjectWrite::Delete, &any, &nothing).await.map(drop)
 }
 
-/// Reads a small object into memory.
+/// Reads a small object of the registry into memory.
 pub async fn read(ctx: &Arc<StoreContext>, key: &str, limit: usize) -> S3Result<Bytes> {
+    read_in(ctx, (BUCKET, key), limit).await
+}
+
+/// Like [`read`], in any bucket.
+pub async fn read_in(
+    ctx: &Arc<StoreContext>,
+    (bucket, key): (&str, &str),
+    limit: usize,
+) -> S3Result<Bytes> {
     let (head, _) =
-        find_object(ctx, BUCKET, key).await?.ok_or_else(|| S3Error::no_such_key(key))?;
+        find_object(ctx, bucket, key).await?.ok_or_else(|| S3Error::no_such_key(key))?;
     if head.size > limit as u64 {
         let message = format!("{key:?} has {} bytes, more than {limit}.", head.size);
         return Err(S3Error::bad_request("SIZE_INVALID", message));
@@ -96,9 +105,19 @@ pub async fn write(
     bytes: Bytes,
     content_type: &str,
 ) -> S3Result<()> {
+    write_in(ctx, (BUCKET, key), bytes, content_type).await
+}
+
+/// Like [`write()`], in any bucket.
+pub async fn write_in(
+    ctx: &Arc<StoreContext>,
+    name: (&str, &str),
+    bytes: Bytes,
+    content_type: &str,
+) -> S3Result<()> {
     let size = bytes.len() as u64;
     let etag = hex(&synod_s3_md5::md5(&bytes));
-    let mut writer = BlobWriter::begin(ctx, (BUCKET, key), Some(size)).await?;
+    let mut writer = BlobWriter::begin(ctx, name, Some(size)).await?;
     writer.write(bytes).await?;
     let written = writer.finish().await?;
     let head = ObjectMeta {
@@ -109,5 +128,5 @@ pub async fn write(
         pieces: vec![(written.blob, size)],
         ..ObjectMeta::default()
     };
-    commit_blob(ctx, (BUCKET, key), &head, Some(written), &Preconditions::default()).await.map(drop)
+    commit_blob(ctx, name, &head, Some(written), &Preconditions::default()).await.map(drop)
 }

@@ -10,7 +10,7 @@
 //! - An object under `blobs/` matches the SHA-256 in its name.
 //! - Everything that a manifest references existed when the manifest was accepted.
 
-mod blobs;
+pub(crate) mod blobs;
 pub mod gc;
 mod lists;
 mod manifests;

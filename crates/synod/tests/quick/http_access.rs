@@ -87,6 +87,12 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("POST", "/synod/series/requests", "jobs"),
     ("POST", "/synod/series/tasks", "jobs"),
     ("POST", "/synod/series/logs", "jobs"),
+    ("GET", "/synod/job/archive?job=a", "jobs"),
+    ("POST", "/synod/job/archive?job=a", "jobs"),
+    // These refuse a request without a command, before they look at a right or a ticket.
+    ("POST", "/synod/job/exec-ticket", "*"),
+    ("POST", "/synod/job/exec", ""),
+    ("GET", "/synod/job/exec-verify", ""),
     ("POST", "/synod/action/stop?name=a", "jobs"),
     ("POST", "/synod/action/restart?name=a", "jobs"),
     ("POST", "/synod/action/drain?name=a", "jobs"),

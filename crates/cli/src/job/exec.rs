@@ -1,0 +1,211 @@
+//! `synod job exec`: runs a command, or a shell, inside a running task.
+
+use crate::Outcome;
+use crate::client::ConnectArgs;
+use bytes::Bytes;
+use clap::Args;
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::{Frame, Incoming};
+use hyper::header::{AUTHORIZATION, HOST};
+use hyper_util::rt::TokioIo;
+use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use std::convert::Infallible;
+use std::io::{self, IsTerminal, Read, Write};
+use std::time::Duration;
+use synod_client::address_of;
+use synod_jobs::agent::exec::{ExecRequest, FRAME_BYTES_MAX, FrameKind, Terminal};
+use synod_jobs::{JobError, JobSnapshot, TaskState};
+use synod_server::job_api::exec::EXEC_PATH;
+use synod_server::job_api::tickets::ISSUE_EXEC_PATH;
+use synod_supervisor::access::access;
+use tokio::io::AsyncWriteExt;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+
+/// Frames of input that may wait to be sent.
+const QUEUE_MAX: usize = 4;
+
+/// Arguments of `synod job exec`.
+#[derive(Args)]
+pub(super) struct ExecArgs {
+    /// Job or service name
+    pub job: String,
+    /// Task number [default: the first running task]
+    #[arg(long, value_name = "NUMBER")]
+    task: Option<u32>,
+    /// Do not allocate a terminal, even if the input and output are one
+    #[arg(long, short = 'T')]
+    no_tty: bool,
+    /// Program and arguments, after -- [default: sh]
+    #[arg(last = true)]
+    command: Vec<String>,
+}
+
+impl ExecArgs {
+    /// Runs the command and returns its exit code.
+    pub async fn run(self, connect: &ConnectArgs, view: &JobSnapshot) -> Outcome<i32> {
+        let (address, run) = self.find_run(view)?;
+        let has_terminal = !self.no_tty && io::stdin().is_terminal() && io::stdout().is_terminal();
+        let terminal = has_terminal.then(|| Terminal {
+            kind: std::env::var("TERM").unwrap_or_else(|_| "xterm".into()),
+            size: window_size(),
+        });
+        let command = if self.command.is_empty() { vec!["sh".to_owned()] } else { self.command };
+        let request = serde_json::to_string(&ExecRequest { run, command, terminal });
+        let request = request.map_err(|e| e.to_string())?;
+        let ticket = fetch_ticket(connect, &request).await?;
+        let (input, frames) = mpsc::channel(QUEUE_MAX);
+        let opened = open(&address, &request, &ticket, frames);
+        let output = match tokio::time::timeout(Duration::from_secs(connect.timeout), opened).await
+        {
+            Ok(output) => output,
+            Err(elapsed) => Err(elapsed.to_string()),
+        };
+        let output = output.map_err(|why| format!("{}: {why}", address_of(&address)))?;
+        let _raw = has_terminal.then(RawMode::enter).transpose().map_err(|e| e.to_string())?;
+        if has_terminal {
+            tokio::spawn(send_resizes(input.clone()));
+        }
+        let stdin = input.clone();
+        // A read of stdin cannot be cancelled, so it gets a thread that ends with the process.
+        std::thread::spawn(move || send_stdin(&stdin));
+        let code = print_output(output).await;
+        // The end of the request is a hangup, so it stays open until now.
+        drop(input);
+        code.map_err(|e| format!("the session has ended before the command: {e}"))
+    }
+
+    /// Returns the address of the task's node, and the name of its run.
+    fn find_run(&self, view: &JobSnapshot) -> Outcome<(String, String)> {
+        let name = &self.job;
+        let known =
+            view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.clone()).to_string())?;
+        let is_running = |number: &u32| {
+            view.task(name, *number)
+                .is_some_and(|task| matches!(task.state, TaskState::Running { .. }))
+        };
+        let mut numbers = self.task.map_or(0..=known.record.job.count, |task| task..=task);
+        let found = numbers.find(is_running).and_then(|number| view.output_location(name, number));
+        found.ok_or_else(|| match self.task {
+            Some(task) => {
+                format!("task {task} of job {name} is not running: see `synod job status {name}`")
+            }
+            None => format!("no task of job {name} is running: see `synod job status {name}`"),
+        })
+    }
+}
+
+/// Asks one node after another, since each ticket is an entry in the audit log.
+async fn fetch_ticket(connect: &ConnectArgs, request: &str) -> Outcome<String> {
+    let mut errors = Vec::new();
+    for endpoint in &connect.endpoints {
+        let asked = access().post(endpoint, ISSUE_EXEC_PATH, request.as_bytes());
+        let error = match tokio::time::timeout(Duration::from_secs(connect.timeout), asked).await {
+            Ok(Ok((200, _, ticket))) => return Ok(String::from_utf8_lossy(&ticket).into_owned()),
+            Ok(Ok((404, ..))) => "this node's release has no `job exec`".into(),
+            Ok(Ok((_, _, why))) => String::from_utf8_lossy(&why).trim_end().to_owned(),
+            Ok(Err(e)) => e.to_string(),
+            Err(elapsed) => elapsed.to_string(),
+        };
+        errors.push(format!("{}: {error}", address_of(endpoint)));
+    }
+    Err(format!("cannot get permission to run the command: {}", errors.join("; ")))
+}
+
+/// Starts the command, and returns the body that carries its output.
+async fn open(
+    address: &str,
+    request: &str,
+    ticket: &str,
+    input: mpsc::Receiver<Vec<u8>>,
+) -> Outcome<Incoming> {
+    let stream = access().dial(address, "http/1.1").await.map_err(|e| e.to_string())?;
+    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
+    let (mut sender, connection) = handshake.map_err(|e| e.to_string())?;
+    tokio::spawn(connection);
+    let request: String = form_urlencoded::byte_serialize(request.as_bytes()).collect();
+    let mut post = hyper::Request::post(format!("{EXEC_PATH}?request={request}&ticket={ticket}"))
+        .header(HOST, address_of(address));
+    // In a cluster without users, a worker's address holds its key. Nothing else is sent there.
+    if let Some(key) = synod_client::Access::default().header_at(address) {
+        post = post.header(AUTHORIZATION, key);
+    }
+    let frame = |bytes: Vec<u8>| Ok::<_, Infallible>(Frame::data(Bytes::from(bytes)));
+    let body = StreamBody::new(ReceiverStream::new(input).map(frame));
+    let post = post.body(body).map_err(|e| e.to_string())?;
+    let response = sender.send_request(post).await.map_err(|e| e.to_string())?;
+    if response.status().is_success() {
+        return Ok(response.into_body());
+    }
+    let why = response.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();
+    Err(String::from_utf8_lossy(&why).trim_end().to_owned())
+}
+
+fn send_stdin(frames: &mpsc::Sender<Vec<u8>>) {
+    let mut bytes = vec![0; FRAME_BYTES_MAX];
+    loop {
+        let count = io::stdin().read(&mut bytes).unwrap_or(0);
+        if frames.blocking_send(FrameKind::Stdin.encode(&bytes[..count])).is_err() || count == 0 {
+            return;
+        }
+    }
+}
+
+async fn send_resizes(frames: mpsc::Sender<Vec<u8>>) -> Option<()> {
+    let mut changes = signal(SignalKind::window_change()).ok()?;
+    loop {
+        changes.recv().await?;
+        let (rows, columns) = window_size();
+        let size = [rows.to_be_bytes(), columns.to_be_bytes()].concat();
+        frames.send(FrameKind::Resize.encode(&size)).await.ok()?;
+    }
+}
+
+/// Prints the command's output, and returns its exit code.
+async fn print_output(mut body: Incoming) -> io::Result<i32> {
+    // The body's pieces have nothing to do with the frames in them.
+    let (mut joined, mut pieces) = tokio::io::duplex(FRAME_BYTES_MAX);
+    tokio::spawn(async move {
+        while let Some(Ok(piece)) = body.frame().await {
+            if pieces.write_all(&piece.into_data().unwrap_or_default()).await.is_err() {
+                return;
+            }
+        }
+    });
+    loop {
+        match FrameKind::read(&mut joined).await? {
+            (FrameKind::Stdout, data) => {
+                io::stdout().write_all(&data)?;
+                io::stdout().flush()?;
+            }
+            (FrameKind::Stderr, data) => io::stderr().write_all(&data)?,
+            (FrameKind::Exit, code) => return Ok(code.first().copied().map_or(1, i32::from)),
+            _ => {}
+        }
+    }
+}
+
+fn window_size() -> (u16, u16) {
+    tcgetwinsize(io::stdout()).map_or((24, 80), |size| (size.ws_row, size.ws_col))
+}
+
+/// Passes every key to the task's terminal until it is dropped.
+struct RawMode(Termios);
+
+impl RawMode {
+    fn enter() -> io::Result<RawMode> {
+        let before = tcgetattr(io::stdin())?;
+        let mut raw = before.clone();
+        raw.make_raw();
+        tcsetattr(io::stdin(), OptionalActions::Now, &raw)?;
+        Ok(RawMode(before))
+    }
+}
+
+impl Drop for RawMode {
+    fn drop(&mut self) {
+        let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
+    }
+}

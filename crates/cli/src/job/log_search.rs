@@ -1,0 +1,319 @@
+//! Searches a job's logs: all its runs, on their nodes and in the archive.
+
+use super::logs::{watch_views, write_stream};
+use super::output::OutputClient;
+use crate::Outcome;
+use crate::client::ConnectArgs;
+use clap::Args;
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, UNIX_EPOCH};
+use synod_jobs::agent::output::OutputStream;
+use synod_jobs::logs::{LogFilter, LogLine, LogPage, Matches, Templates, parse_run};
+use synod_jobs::{JobClient, JobError, JobSnapshot, now_ms};
+use synod_supervisor::note;
+
+/// Polling interval for new lines.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum templates that `--templates` tells apart.
+const TEMPLATES_MAX: usize = 200;
+
+/// The flags of `synod job logs` that search all runs.
+#[derive(Args, Default, PartialEq, Eq)]
+pub(super) struct SearchArgs {
+    /// Print lines since this time: an age such as 10m, or a UTC time such as 2030-01-31T12:00:00
+    #[arg(long, value_parser = parse_time, conflicts_with = "earlier", value_name = "TIME")]
+    since: Option<u64>,
+    /// Print lines before this time
+    #[arg(long, value_parser = parse_time, conflicts_with_all = ["earlier", "follow"], value_name = "TIME")]
+    until: Option<u64>,
+    /// Print only the last lines
+    #[arg(long, short = 'n', conflicts_with = "earlier", value_name = "COUNT")]
+    tail: Option<usize>,
+    /// Print only the lines that contain this regular expression
+    #[arg(long, conflicts_with = "earlier", allow_hyphen_values = true, value_name = "PATTERN")]
+    grep: Option<String>,
+    /// Begin each line with the time at which it was written
+    #[arg(long, short = 't', conflicts_with = "earlier")]
+    timestamps: bool,
+    /// Print the run with which a service's crash loop began
+    #[arg(long, conflicts_with_all = ["earlier", "follow"])]
+    first_failure: bool,
+    /// Count the lines by template, and print the latest example of each
+    #[arg(long, conflicts_with_all = ["earlier", "follow", "first_failure"])]
+    templates: bool,
+}
+
+/// Parses an age or a time into Unix milliseconds.
+fn parse_time(text: &str) -> Result<u64, String> {
+    if let Ok(age) = humantime::parse_duration(text) {
+        return Ok(now_ms().saturating_sub(age.as_millis().try_into().unwrap_or(u64::MAX)));
+    }
+    let time = humantime::parse_rfc3339_weak(text).ok();
+    let since = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let expected = "expected an age such as 10m, or a UTC time such as 2030-01-31T12:00:00";
+    Ok(since.ok_or(expected)?.as_millis() as u64)
+}
+
+fn format_time(ms: u64) -> String {
+    // The formatter fails after the year 9999.
+    let time = UNIX_EPOCH + Duration::from_millis(ms.min(253_402_300_799_999));
+    humantime::format_rfc3339_millis(time).to_string()
+}
+
+impl SearchArgs {
+    /// Returns whether any of the flags is set.
+    pub fn is_given(&self) -> bool {
+        *self != SearchArgs::default()
+    }
+
+    /// Prints the lines of a job, which may have been deleted.
+    pub async fn run(
+        &self,
+        connect: &ConnectArgs,
+        jobs: &JobClient,
+        name: &str,
+        (task, is_stderr): (Option<u32>, bool),
+        follow: bool,
+    ) -> Outcome {
+        let grep = self.grep.as_deref().map(LogFilter::pattern).transpose();
+        let filter = LogFilter {
+            since_ms: self.since,
+            until_ms: self.until,
+            grep: grep.map_err(|why| format!("--grep: {why}"))?,
+            tail: self.tail,
+            task,
+            stream: is_stderr.then_some(OutputStream::Stderr),
+            ..LogFilter::default()
+        };
+        let mut views = watch_views(connect, jobs).await?;
+        let view = views.borrow_and_update().clone();
+        let mut search = Search {
+            outputs: OutputClient::new(connect),
+            name,
+            follow,
+            offsets: BTreeMap::new(),
+            failed: BTreeSet::new(),
+        };
+        let has_prefix =
+            task.is_none() && view.jobs.get(name).is_none_or(|j| j.record.job.count != 1);
+        let printer =
+            Printer { is_json: connect.is_json(), timestamps: self.timestamps, has_prefix };
+        if self.first_failure {
+            return search.print_first_failures(&view, &filter, &printer).await;
+        }
+        let lines = search.everywhere(&view, &filter).await?;
+        if self.templates {
+            printer.print_templates(&lines);
+            return Ok(());
+        }
+        printer.print(&lines);
+        // A run that could not be read so far must not repeat what the archive had of it.
+        let printed_until = lines.last().map(|line| line.time_ms + 1).or(filter.since_ms);
+        let filter = LogFilter { tail: None, ..filter };
+        let mut previous = runs_of(&view, name, false);
+        let is_running =
+            |view: &JobSnapshot| view.jobs.get(name).is_some_and(|j| !view.has_ended(&j.record));
+        let mut goes_on = follow && is_running(&view);
+        while goes_on {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let view = views.borrow_and_update().clone();
+            // A run that has just been replaced is read once more.
+            let current = runs_of(&view, name, false);
+            previous.extend(current.clone());
+            let mut matches = Matches::new(&filter);
+            search.on_nodes(&previous, &filter, printed_until, &mut matches).await;
+            printer.print(&complete(matches.into_page()));
+            search.offsets.retain(|(run, _), _| current.contains_key(run));
+            (previous, goes_on) = (current, is_running(&view));
+        }
+        Ok(())
+    }
+}
+
+/// Returns a page's lines, and says so if some are missing.
+fn complete(page: LogPage) -> Vec<LogLine> {
+    if page.truncated {
+        note(
+            "some older lines are left out; narrow the search with --since, --until, --task or --grep",
+        );
+    }
+    page.lines
+}
+
+/// The address of each run's node, by run.
+type Runs = BTreeMap<String, String>;
+
+/// Returns the latest run of each task, and the earlier ones in its record if `with_earlier`.
+fn runs_of(view: &JobSnapshot, name: &str, with_earlier: bool) -> Runs {
+    let mut runs = Runs::new();
+    let Some(known) = view.jobs.get(name) else { return runs };
+    for number in 0..view.shown_tasks(&known.record) {
+        let earlier = view.task(name, number).filter(|_| with_earlier).map(|task| &task.attempts);
+        let earlier =
+            earlier.into_iter().flatten().filter_map(|run| run.output_location(name, number));
+        runs.extend(earlier.chain(view.output_location(name, number)).map(|(at, run)| (run, at)));
+    }
+    runs
+}
+
+struct Search<'a> {
+    outputs: OutputClient,
+    name: &'a str,
+    follow: bool,
+    /// Where each stream continues.
+    offsets: BTreeMap<(String, OutputStream), u64>,
+    /// The errors that have been reported.
+    failed: BTreeSet<String>,
+}
+
+impl Search<'_> {
+    /// Searches the archive, and the nodes for what it does not have yet.
+    async fn everywhere(
+        &mut self,
+        view: &JobSnapshot,
+        filter: &LogFilter,
+    ) -> Outcome<Vec<LogLine>> {
+        let mut matches = Matches::new(filter);
+        match self.outputs.search_archive(self.name, filter).await {
+            Ok(page) => matches.merge(page.unwrap_or_default()),
+            Err(why) if view.jobs.contains_key(self.name) => note(&why),
+            Err(why) => return Err(format!("{}; {why}", JobError::NotFound(self.name.into()))),
+        }
+        let runs = runs_of(view, self.name, true);
+        self.on_nodes(&runs, filter, filter.since_ms, &mut matches).await;
+        let lines = complete(matches.into_page());
+        if lines.is_empty() && !view.jobs.contains_key(self.name) {
+            return Err(JobError::NotFound(self.name.into()).to_string());
+        }
+        Ok(lines)
+    }
+
+    /// Adds the lines that nodes have. A stream that is read for the first time starts at `since_ms`.
+    async fn on_nodes(
+        &mut self,
+        runs: &Runs,
+        filter: &LogFilter,
+        since_ms: Option<u64>,
+        matches: &mut Matches<'_>,
+    ) {
+        let (first_time, mut silent) = (LogFilter { since_ms, ..filter.clone() }, BTreeSet::new());
+        for (run, address) in runs {
+            for stream in OutputStream::BOTH {
+                if !filter.includes_stream(run, stream) || silent.contains(address) {
+                    continue;
+                }
+                let key = (run.clone(), stream);
+                let from = self.offsets.get(&key).copied();
+                let filter = if from.is_some() { filter } else { &first_time };
+                let filter = LogFilter { stream: Some(stream), ..filter.clone() };
+                let from = from.unwrap_or(0);
+                match self.outputs.search(address, run, &filter, from, self.follow).await {
+                    Ok(Some(page)) => {
+                        self.offsets.insert(key, page.next);
+                        matches.merge(page);
+                    }
+                    Ok(None) => {}
+                    Err(why) => {
+                        silent.insert(address);
+                        if self.failed.insert(why.clone()) {
+                            note(&format!("{why}; its latest lines may be missing"));
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    async fn print_first_failures(
+        &mut self,
+        view: &JobSnapshot,
+        filter: &LogFilter,
+        printer: &Printer,
+    ) -> Outcome {
+        let name = self.name;
+        let known =
+            view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
+        let all = 0..view.shown_tasks(&known.record);
+        let mut result = Err(format!("no instance of {name} has failed recently"));
+        for number in all.filter(|number| filter.task.is_none_or(|task| task == *number)) {
+            let backoff = view.task(name, number).and_then(|task| task.backoff.as_ref());
+            let Some(first) = backoff.and_then(|backoff| backoff.first_failure.as_ref()) else {
+                continue;
+            };
+            let (run, time) = (&first.run, format_time(first.run.at_ms));
+            note(&format!("{name}/{number} first failed at {time} on {}: {run}", run.node));
+            result = Ok(());
+            let Some((address, run)) = run.output_location(name, number) else { continue };
+            let filter = LogFilter { run: Some(run.clone()), ..filter.clone() };
+            let mut matches = Matches::new(&filter);
+            if let Ok(Some(page)) = self.outputs.search_archive(name, &filter).await {
+                matches.merge(page);
+            }
+            let runs = Runs::from([(run.clone(), address)]);
+            self.on_nodes(&runs, &filter, filter.since_ms, &mut matches).await;
+            let mut page = matches.into_page();
+            if page.lines.is_empty() {
+                // The task's record outlasts both copies of the output.
+                let (mut kept, stream) = (Matches::new(&filter), OutputStream::Stderr);
+                for (text, offset) in first.stderr.lines().zip(0..) {
+                    let (time_ms, run, text) = (first.run.at_ms, run.clone(), text.to_owned());
+                    kept.add(LogLine { time_ms, run, stream, offset, text });
+                }
+                page = kept.into_page();
+            }
+            printer.print(&complete(page));
+        }
+        result
+    }
+}
+
+struct Printer {
+    is_json: bool,
+    timestamps: bool,
+    /// Whether a line begins with its task's number.
+    has_prefix: bool,
+}
+
+impl Printer {
+    fn print(&self, lines: &[LogLine]) {
+        let mut out = String::new();
+        for line in lines {
+            let task = parse_run(&line.run).map_or(0, |(_, task)| task);
+            if self.is_json {
+                let (time, stream) = (format_time(line.time_ms), line.stream.name());
+                let all = json!({"time": time, "task": task, "run": line.run, "stream": stream, "text": line.text});
+                out += &all.to_string();
+            } else {
+                out.extend(self.timestamps.then(|| format_time(line.time_ms) + " "));
+                out.extend(self.has_prefix.then(|| format!("{task}| ")));
+                out += &line.text;
+            }
+            out.push('\n');
+        }
+        write_stream(OutputStream::Stdout, out.as_bytes());
+    }
+
+    fn print_templates(&self, lines: &[LogLine]) {
+        let (mut templates, mut other) = (Templates::<(u64, &str)>::new(TEMPLATES_MAX), (0, ""));
+        for line in lines {
+            let tally = templates.classify(&line.text).map_or(&mut other, |(tally, _)| tally);
+            *tally = (tally.0 + 1, line.text.as_str());
+        }
+        let mut all = Vec::new();
+        templates.retain(|template, tally| {
+            all.push((*tally, template));
+            true
+        });
+        all.extend((other.0 > 0).then(|| (other, "(other)".to_owned())));
+        all.sort_by_key(|((count, _), _)| std::cmp::Reverse(*count));
+        for ((count, example), template) in all {
+            let text = if self.is_json {
+                json!({"lines": count, "template": template, "example": example}).to_string() + "\n"
+            } else {
+                format!("{count:>7}  {template}\n         {example}\n")
+            };
+            write_stream(OutputStream::Stdout, text.as_bytes());
+        }
+    }
+}

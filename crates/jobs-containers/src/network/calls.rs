@@ -1,0 +1,255 @@
+//! Counts the requests that a container sends to services, from the bytes that its relay carries.
+//!
+//! A request begins when the container sends, and ends when the service next answers. In HTTP/1 the
+//! answer has a status. In other protocols only the exchanges are counted: waiting may be their
+//! purpose, as with a queue, so their duration is no latency.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+use synod_metrics::requests::{BOUNDS_US, CLASSES, Tally};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+
+/// The file in the bundle through which the relay passes its counts to the agent.
+const FILE: &str = "calls.json";
+const NEW_FILE: &str = "calls.json.new";
+/// Maximum instances that a container's calls are counted for.
+const ROWS_MAX: usize = 100;
+/// How long an instance is listed after the last call.
+const ROW_RETENTION: Duration = Duration::from_secs(600);
+/// The statuses of a request whose client gave up, and of one whose server closed the connection.
+const CLIENT_CLOSED: u16 = 499;
+const BAD_GATEWAY: u16 = 502;
+
+/// The requests from a container to one instance. Later releases must be able to read it.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Calls {
+    /// The job that was called.
+    pub service: String,
+    /// Its instance, or an empty string for connections that reached none.
+    pub instance: String,
+    classes: [u64; CLASSES.len()],
+    buckets: [u64; BOUNDS_US.len() + 1],
+    sum_us: u64,
+}
+
+impl Calls {
+    /// Reads the counts of the container with this bundle. A container without calls has none.
+    pub fn load(dir: &Path) -> Vec<Calls> {
+        serde_json::from_slice(&fs::read(dir.join(FILE)).unwrap_or_default()).unwrap_or_default()
+    }
+
+    /// Returns the counts.
+    pub fn tally(&self) -> Tally {
+        Tally { classes: self.classes, buckets: self.buckets, sum_us: self.sum_us }
+    }
+}
+
+/// A job and one of its instances.
+pub(super) type Callee = (String, String);
+
+/// A relay's counts, each with the time of its last call.
+#[derive(Default)]
+pub(super) struct CallLog(Mutex<BTreeMap<Callee, (Tally, Instant)>>);
+
+impl CallLog {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Callee, (Tally, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes an instance's counts. An agent of an older release names no job.
+    pub fn update(&self, callee: &Callee, change: impl FnOnce(&mut Tally)) {
+        let (mut rows, now) = (self.lock(), Instant::now());
+        if !rows.contains_key(callee) && !callee.0.is_empty() && rows.len() < ROWS_MAX {
+            rows.insert(callee.clone(), (Tally::default(), now));
+        }
+        if let Some((tally, used)) = rows.get_mut(callee) {
+            change(tally);
+            *used = now;
+        }
+    }
+
+    /// Forgets the idle rows, and returns the others.
+    pub fn snapshot(&self) -> Vec<Calls> {
+        let mut rows = self.lock();
+        rows.retain(|_, (_, used)| used.elapsed() <= ROW_RETENTION);
+        let mut all = Vec::new();
+        for ((service, instance), (tally, _)) in rows.iter() {
+            let Tally { classes, buckets, sum_us } = *tally;
+            let (service, instance) = (service.clone(), instance.clone());
+            all.push(Calls { service, instance, classes, buckets, sum_us });
+        }
+        all
+    }
+}
+
+/// Writes the counts into a bundle.
+pub(super) fn save(calls: &[Calls], dir: &Path) -> io::Result<()> {
+    fs::write(dir.join(NEW_FILE), serde_json::to_vec(calls)?)?;
+    fs::rename(dir.join(NEW_FILE), dir.join(FILE))
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Protocol {
+    /// The container has sent nothing yet.
+    Unknown,
+    Http,
+    Opaque,
+    /// HTTP has switched to another protocol, and that was its last request.
+    Upgraded,
+}
+
+/// Finds the requests in one connection.
+struct Meter<'a> {
+    log: &'a CallLog,
+    callee: Callee,
+    protocol: Protocol,
+    /// When the request that has no answer yet began.
+    pending: Option<Instant>,
+}
+
+impl Meter<'_> {
+    fn sent(&mut self, bytes: &[u8]) {
+        if self.protocol == Protocol::Unknown {
+            let method = bytes.iter().take_while(|byte| byte.is_ascii_uppercase()).count();
+            let is_http = method >= 3 && bytes[method..].starts_with(b" /");
+            self.protocol = if is_http { Protocol::Http } else { Protocol::Opaque };
+        }
+        self.pending.get_or_insert_with(Instant::now);
+    }
+
+    fn received(&mut self, mut bytes: &[u8]) {
+        if self.protocol == Protocol::Opaque && self.pending.take().is_some() {
+            self.log.update(&self.callee, Tally::record_opaque);
+        }
+        while self.protocol == Protocol::Http
+            && let Some(status) = status_of(bytes)
+        {
+            if status >= 200 || status == 101 {
+                self.finish(status);
+                if status == 101 {
+                    self.protocol = Protocol::Upgraded;
+                }
+                return;
+            }
+            // The final response may follow an interim one at once.
+            let Some(end) = bytes.windows(4).position(|four| four == b"\r\n\r\n") else { return };
+            bytes = &bytes[end + 4..];
+        }
+    }
+
+    /// Counts the pending HTTP request, if there is one.
+    fn finish(&mut self, status: u16) {
+        if let Some(started) = self.pending.take().filter(|_| self.protocol == Protocol::Http) {
+            let us = started.elapsed().as_micros() as u64;
+            self.log.update(&self.callee, |tally| tally.record(status, us));
+        }
+    }
+}
+
+fn status_of(response: &[u8]) -> Option<u16> {
+    std::str::from_utf8(response.strip_prefix(b"HTTP/1.")?.get(2..5)?).ok()?.parse().ok()
+}
+
+/// A connection to a service that counts its requests.
+pub(super) struct MeteredStream<'a> {
+    stream: &'a mut TcpStream,
+    meter: Meter<'a>,
+    /// The status of a request that never gets its answer.
+    unanswered: u16,
+}
+
+impl<'a> MeteredStream<'a> {
+    pub fn new(stream: &'a mut TcpStream, log: &'a CallLog, callee: Callee) -> MeteredStream<'a> {
+        let meter = Meter { log, callee, protocol: Protocol::Unknown, pending: None };
+        MeteredStream { stream, meter, unanswered: CLIENT_CLOSED }
+    }
+}
+
+impl Drop for MeteredStream<'_> {
+    fn drop(&mut self) {
+        self.meter.finish(self.unanswered);
+    }
+}
+
+impl AsyncRead for MeteredStream<'_> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let (this, before) = (self.get_mut(), buf.filled().len());
+        let read = ready!(Pin::new(&mut *this.stream).poll_read(cx, buf));
+        match &buf.filled()[before..] {
+            [] => this.unanswered = BAD_GATEWAY,
+            bytes => this.meter.received(bytes),
+        }
+        Poll::Ready(read)
+    }
+}
+
+impl AsyncWrite for MeteredStream<'_> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        let count = ready!(Pin::new(&mut *this.stream).poll_write(cx, buf))?;
+        this.meter.sent(&buf[..count]);
+        Poll::Ready(Ok(count))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.get_mut().stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.get_mut().stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Plays a connection, in which `>` marks what the container sends, and returns the counts.
+    fn classes(script: &[&str]) -> [u64; CLASSES.len()] {
+        let (log, dir) = (CallLog::default(), tempfile::tempdir().expect("a directory"));
+        let callee = ("db".to_owned(), "0@n1".to_owned());
+        let mut meter = Meter { log: &log, callee, protocol: Protocol::Unknown, pending: None };
+        for step in script {
+            match step.strip_prefix('>') {
+                Some(sent) => meter.sent(sent.as_bytes()),
+                None => meter.received(step.as_bytes()),
+            }
+        }
+        meter.finish(BAD_GATEWAY);
+        save(&log.snapshot(), dir.path()).expect("it is saved");
+        Calls::load(dir.path())[0].tally().classes
+    }
+
+    #[test]
+    fn requests_are_found_in_http_and_in_other_protocols() {
+        let http = [
+            ">POST /a HTTP/1.1\r\n",
+            ">body",
+            "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 201 Created\r\n\r\n",
+            "HTTP/1.1 500 in a body",
+            ">GET /b HTTP/1.1\r\n",
+            "HTTP/1.0 404 Not Found\r\n",
+            ">GET /c HTTP/1.1\r\n",
+        ];
+        assert_eq!(classes(&http), [0, 1, 0, 1, 1, 0]);
+        let upgraded = [">GET / HTTP/1.1\r\n", "HTTP/1.1 101 OK\r\n\r\n", ">a", "b", ">c"];
+        assert_eq!(classes(&upgraded), [1, 0, 0, 0, 0, 0]);
+        let other = ["greeting", ">PING", "PO", "NG", ">GET /key", "value", ">QUIT"];
+        assert_eq!(classes(&other), [0, 0, 0, 0, 0, 2]);
+    }
+}

@@ -1,0 +1,351 @@
+//! Runs a further command beside a task, for `synod job exec`.
+//!
+//! The task's shim starts it, because only the shim has the task's environment, and so that it ends
+//! with the task. The shim listens on a socket in the task's directory. Whoever connects there has
+//! been authorized by the node. A shim outlives an upgrade, so frames can only be added.
+
+use crate::agent::shim::LaunchSpec;
+use crate::agent::shim_handle::with_short_path;
+use rustix::process::Signal;
+use rustix::termios::{Winsize, tcsetwinsize};
+use serde::{Deserialize, Serialize};
+use std::convert::Infallible;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+use synod_process::{EXIT_NOT_EXECUTABLE, Program, Tracking};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf, pipe};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+
+/// The socket in a task's directory.
+pub(crate) const SOCKET: &str = "exec";
+/// Maximum sessions in one task.
+const SESSIONS_MAX: usize = 16;
+/// Maximum bytes in a frame.
+pub const FRAME_BYTES_MAX: usize = 32 << 10;
+/// Timeout for the first frame.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long output may pause after the command has exited.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+/// Time between pings, which find a client that is gone.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// Exit codes above this mean termination by a signal.
+const SIGNAL_EXIT_BASE: i32 = 128;
+
+/// What to run, and where.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct ExecRequest {
+    /// The run, `JOB.TASK.TOKEN`.
+    pub run: String,
+    /// The program and its arguments.
+    pub command: Vec<String>,
+    /// The terminal, if the command gets one.
+    pub terminal: Option<Terminal>,
+}
+
+/// A client's terminal.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Terminal {
+    /// The value of `TERM`.
+    pub kind: String,
+    /// Its rows and columns.
+    pub size: (u16, u16),
+}
+
+/// The kind of a frame. A frame is this byte, a length of four bytes in network order, and the data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FrameKind {
+    /// From the node to the shim: an [`ExecRequest`] in JSON. Always the first frame.
+    Start = 0,
+    /// Input. An empty frame is its end.
+    Stdin = 1,
+    /// The terminal's new rows and columns, two bytes each in network order.
+    Resize = 2,
+    /// Output.
+    Stdout = 3,
+    /// Error output.
+    Stderr = 4,
+    /// The exit code in one byte. Always the last frame.
+    Exit = 5,
+    /// Nothing.
+    Ping = 6,
+}
+
+impl FrameKind {
+    /// Builds a frame.
+    pub fn encode(self, data: &[u8]) -> Vec<u8> {
+        [&[self as u8][..], &(data.len() as u32).to_be_bytes()[..], data].concat()
+    }
+
+    /// Reads the next frame of a known kind.
+    pub async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<(FrameKind, Vec<u8>)> {
+        use FrameKind::*;
+        loop {
+            let (number, length) = (from.read_u8().await?, from.read_u32().await? as usize);
+            if length > FRAME_BYTES_MAX {
+                return Err(io::Error::other(format!("a frame exceeds {FRAME_BYTES_MAX} bytes")));
+            }
+            let mut data = vec![0; length];
+            from.read_exact(&mut data).await?;
+            let known = [Start, Stdin, Resize, Stdout, Stderr, Exit, Ping];
+            if let Some(kind) = known.into_iter().find(|kind| *kind as u8 == number) {
+                return Ok((kind, data));
+            }
+        }
+    }
+}
+
+/// Starts a command in the task whose directory is `dir`. The connection then carries frames.
+pub async fn connect(dir: &Path, request: &ExecRequest) -> io::Result<UnixStream> {
+    let stream = with_short_path(dir, SOCKET, |at| std::os::unix::net::UnixStream::connect(at))?;
+    stream.set_nonblocking(true)?;
+    let mut stream = UnixStream::from_std(stream)?;
+    stream.write_all(&FrameKind::Start.encode(&serde_json::to_vec(request)?)).await?;
+    Ok(stream)
+}
+
+/// Opens the socket of the task in `dir`.
+pub(crate) fn listen(dir: &Path) -> io::Result<UnixListener> {
+    let listener = with_short_path(dir, SOCKET, |at| UnixListener::bind(at))?;
+    fs::set_permissions(dir.join(SOCKET), Permissions::from_mode(0o600))?;
+    Ok(listener)
+}
+
+/// Serves a task's sessions, which end when the future is dropped.
+pub(crate) async fn serve(
+    listener: Option<UnixListener>,
+    exec_args: &[String],
+    spec: &LaunchSpec,
+) -> Infallible {
+    let mut sessions = JoinSet::new();
+    while let Some(listener) = &listener
+        && let Ok((stream, _)) = listener.accept().await
+    {
+        while sessions.try_join_next().is_some() {}
+        let is_full = sessions.len() >= SESSIONS_MAX;
+        sessions.spawn(session(stream, exec_args.to_vec(), spec.clone(), is_full));
+    }
+    std::future::pending().await
+}
+
+async fn session(
+    stream: UnixStream,
+    exec_args: Vec<String>,
+    spec: LaunchSpec,
+    is_full: bool,
+) -> io::Result<()> {
+    let (mut from, to) = stream.into_split();
+    let (_, request) = tokio::time::timeout(START_TIMEOUT, FrameKind::read(&mut from)).await??;
+    let request: ExecRequest = serde_json::from_slice(&request)?;
+    let client = Client(Mutex::new(to));
+    let started = if is_full {
+        Err(io::Error::other(format!("the task already has {SESSIONS_MAX} sessions")))
+    } else {
+        command_for(&request, &exec_args, &spec)
+            .and_then(|command| Session::start(command, request.terminal.as_ref()))
+    };
+    let code = match started {
+        Ok(session) => session.run(from, &client).await?,
+        Err(e) => {
+            client
+                .send(FrameKind::Stderr, format!("cannot start the command: {e}\n").as_bytes())
+                .await?;
+            EXIT_NOT_EXECUTABLE
+        }
+    };
+    client.send(FrameKind::Exit, &[code as u8]).await
+}
+
+/// Builds a command that has the task's user, environment, directory and limits.
+fn command_for(
+    request: &ExecRequest,
+    exec_args: &[String],
+    spec: &LaunchSpec,
+) -> io::Result<Command> {
+    let mut words = spec.container_exec.clone();
+    if let Some(container) = words.pop() {
+        if let Some(terminal) = &request.terminal {
+            words.extend(["--tty".to_owned(), format!("--env=TERM={}", terminal.kind)]);
+        }
+        words.push(container);
+    }
+    words.extend(request.command.iter().cloned());
+    let mut command = spec.command_for(exec_args, &words)?;
+    command.envs(request.terminal.iter().map(|terminal| ("TERM", &terminal.kind)));
+    Ok(command)
+}
+
+struct Client(Mutex<OwnedWriteHalf>);
+
+impl Client {
+    async fn send(&self, kind: FrameKind, data: &[u8]) -> io::Result<()> {
+        self.0.lock().await.write_all(&kind.encode(data)).await
+    }
+}
+
+/// A running command.
+struct Session {
+    program: Program,
+    input: pipe::Sender,
+    stdout: pipe::Receiver,
+    /// A terminal has only one output.
+    stderr: Option<pipe::Receiver>,
+    terminal: Option<OwnedFd>,
+}
+
+fn nonblocking(file: OwnedFd) -> io::Result<OwnedFd> {
+    rustix::io::ioctl_fionbio(&file, true)?;
+    Ok(file)
+}
+
+impl Session {
+    /// Starts the command. Its own ends of the pipes close in this process when it is dropped.
+    fn start(mut command: Command, terminal: Option<&Terminal>) -> io::Result<Session> {
+        let master = terminal.map(|terminal| attach_terminal(&mut command, terminal.size));
+        let master = master.transpose()?;
+        let (input, stdout, stderr) = match &master {
+            Some(master) => (master.try_clone()?, master.try_clone()?, None),
+            None => {
+                let (stdin, stdout, stderr) = (io::pipe()?, io::pipe()?, io::pipe()?);
+                command.stdin(stdin.0).stdout(stdout.1).stderr(stderr.1);
+                (stdin.1.into(), stdout.0.into(), Some(OwnedFd::from(stderr.0)))
+            }
+        };
+        let receiver = |file: OwnedFd| pipe::Receiver::from_owned_fd_unchecked(nonblocking(file)?);
+        Ok(Session {
+            input: pipe::Sender::from_owned_fd_unchecked(nonblocking(input)?)?,
+            stdout: receiver(stdout)?,
+            stderr: stderr.map(receiver).transpose()?,
+            terminal: master,
+            program: Program::start(&mut command, Tracking::Group)?,
+        })
+    }
+
+    /// Returns the exit code, or an error if the client left first.
+    async fn run(self, from: OwnedReadHalf, client: &Client) -> io::Result<i32> {
+        let Session { program, input, stdout, stderr, terminal } = self;
+        let finished = async {
+            tokio::try_join!(
+                copy_output(Some(stdout), FrameKind::Stdout, &program, client),
+                copy_output(stderr, FrameKind::Stderr, &program, client)
+            )?;
+            program.exited().await
+        };
+        let status = tokio::select! {
+            status = finished => status,
+            error = copy_input(from, input, terminal) => Err(error),
+            error = ping(client) => Err(error),
+        };
+        if status.is_err() {
+            program.terminate(Signal::HUP);
+            program.exited().await?;
+        }
+        let status = status?;
+        Ok(status.code().unwrap_or_else(|| SIGNAL_EXIT_BASE + status.signal().unwrap_or(0)))
+    }
+}
+
+async fn ping(client: &Client) -> io::Error {
+    loop {
+        tokio::time::sleep(PING_INTERVAL).await;
+        if let Err(e) = client.send(FrameKind::Ping, &[]).await {
+            return e;
+        }
+    }
+}
+
+async fn copy_output(
+    pipe: Option<pipe::Receiver>,
+    kind: FrameKind,
+    program: &Program,
+    client: &Client,
+) -> io::Result<()> {
+    let Some(mut pipe) = pipe else { return Ok(()) };
+    let mut bytes = vec![0; FRAME_BYTES_MAX];
+    loop {
+        // A process in the background may hold the pipe open.
+        let drained = async {
+            let _ = program.exited().await;
+            tokio::time::sleep(DRAIN_TIMEOUT).await;
+        };
+        // A terminal reports its end as an error.
+        let count = tokio::select! {
+            biased;
+            read = pipe.read(&mut bytes) => read.unwrap_or(0),
+            () = drained => 0,
+        };
+        if count == 0 {
+            return Ok(());
+        }
+        client.send(kind, &bytes[..count]).await?;
+    }
+}
+
+/// Passes on the client's frames until it is gone.
+async fn copy_input(
+    mut from: OwnedReadHalf,
+    input: pipe::Sender,
+    terminal: Option<OwnedFd>,
+) -> io::Error {
+    let mut input = Some(input);
+    loop {
+        let (kind, data) = match FrameKind::read(&mut from).await {
+            Ok(frame) => frame,
+            Err(e) => return e,
+        };
+        if let (FrameKind::Resize, Some(terminal), &[a, b, c, d]) = (kind, &terminal, &data[..]) {
+            let _ = resize(terminal, (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d])));
+        } else if kind == FrameKind::Stdin
+            && let Some(pipe) = &mut input
+            && (data.is_empty() || pipe.write_all(&data).await.is_err())
+        {
+            input = None;
+        }
+    }
+}
+
+fn resize(terminal: &OwnedFd, (ws_row, ws_col): (u16, u16)) -> io::Result<()> {
+    Ok(tcsetwinsize(terminal, Winsize { ws_row, ws_col, ws_xpixel: 0, ws_ypixel: 0 })?)
+}
+
+/// Connects a command to a new pseudoterminal, and returns its master.
+fn attach_terminal(command: &mut Command, size: (u16, u16)) -> io::Result<OwnedFd> {
+    let open =
+        |path: &str| File::options().read(true).write(true).custom_flags(libc::O_NOCTTY).open(path);
+    let master = OwnedFd::from(open("/dev/ptmx")?);
+    let slave = open(&format!("/dev/pts/{}", unlock(&master)?))?;
+    resize(&master, size)?;
+    command.stdin(slave.try_clone()?).stdout(slave.try_clone()?).stderr(Stdio::from(slave));
+    Ok(master)
+}
+
+/// Unlocks a pseudoterminal, and returns its number.
+#[allow(unsafe_code)]
+fn unlock(master: &OwnedFd) -> io::Result<libc::c_uint> {
+    let (master, mut number): (_, libc::c_uint) = (master.as_raw_fd(), 0);
+    // SAFETY: the descriptor is open, and `TIOCGPTN` writes one `c_uint`.
+    let failed = unsafe {
+        libc::unlockpt(master) != 0 || libc::ioctl(master, libc::TIOCGPTN, &raw mut number) != 0
+    };
+    if failed { Err(io::Error::last_os_error()) } else { Ok(number) }
+}
+
+/// Makes stdin this process's controlling terminal, if it is a terminal.
+pub(crate) fn take_terminal() -> io::Result<()> {
+    use rustix::process::{getpgid, getppid, ioctl_tiocsctty, setpgid, setsid};
+    if rustix::termios::isatty(io::stdin()) {
+        // The leader of a process group cannot start a session.
+        setpgid(None, Some(getpgid(getppid())?))?;
+        setsid()?;
+        ioctl_tiocsctty(io::stdin())?;
+    }
+    Ok(())
+}

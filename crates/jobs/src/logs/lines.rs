@@ -1,0 +1,135 @@
+//! Reads a run's output files as lines.
+
+use crate::agent::output::{OutputStream, WriteTimes, may_be_running, read};
+use crate::logs::{LogFilter, LogLine, LogPage, Matches};
+use std::io;
+use std::path::Path;
+
+/// A longer line is split after this many bytes.
+const LINE_BYTES_MAX: usize = 16 << 10;
+/// The bytes that a search reads at once, and in all. A busy task must not keep it going forever.
+const CHUNK_BYTES: usize = 1 << 20;
+const CHUNKS_MAX: usize = 32;
+
+/// Consecutive lines of a stream.
+pub(super) struct Chunk {
+    start: u64,
+    bytes: Vec<u8>,
+}
+
+impl Chunk {
+    /// Reads whole lines from offset `from`, or from the first data after it, until it has about
+    /// `wanted` bytes. An unfinished line at the end of the stream is included if `is_final`.
+    pub fn read(
+        dir: &Path,
+        stream: OutputStream,
+        from: u64,
+        wanted: usize,
+        is_final: bool,
+    ) -> io::Result<Chunk> {
+        let (start, mut bytes) = read(dir, stream, from)?;
+        let mut ends_line = is_final;
+        // A line may continue in the next file.
+        while !bytes.is_empty() && bytes.len() < wanted.max(LINE_BYTES_MAX + 1) {
+            let end = start + bytes.len() as u64;
+            let (at, more) = read(dir, stream, end)?;
+            if at != end || more.is_empty() {
+                ends_line |= at != end;
+                return Ok(Chunk { start, bytes }.trimmed(ends_line));
+            }
+            bytes.extend(more);
+        }
+        Ok(Chunk { start, bytes }.trimmed(false))
+    }
+
+    fn trimmed(mut self, keeps_rest: bool) -> Chunk {
+        let whole = self.bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        // The byte after a piece of a long line decides whether the line ends there.
+        let pieces = (self.bytes.len() - whole).saturating_sub(1) / LINE_BYTES_MAX;
+        if !keeps_rest {
+            self.bytes.truncate(whole + pieces * LINE_BYTES_MAX);
+        }
+        self
+    }
+
+    /// Returns the offset after the last line.
+    pub fn end(&self) -> u64 {
+        self.start + self.bytes.len() as u64
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    /// Yields each line's offset, and its bytes without the newline.
+    pub fn lines(&self) -> impl Iterator<Item = (u64, &[u8])> {
+        let mut at = 0;
+        std::iter::from_fn(move || {
+            let rest = self.bytes.get(at..).filter(|rest| !rest.is_empty())?;
+            let offset = self.start + at as u64;
+            let newline = rest.iter().take(LINE_BYTES_MAX + 1).position(|byte| *byte == b'\n');
+            let length = newline.unwrap_or(rest.len().min(LINE_BYTES_MAX));
+            at += length + usize::from(newline.is_some());
+            Some((offset, &rest[..length]))
+        })
+    }
+
+    /// Calls `each` with every line and its time. `dir` is named after the run.
+    pub fn for_each_line(&self, dir: &Path, stream: OutputStream, mut each: impl FnMut(LogLine)) {
+        let run = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let mut times = WriteTimes::new(dir, stream);
+        for (offset, text) in self.lines() {
+            let (time_ms, text) = (times.at(offset), String::from_utf8_lossy(text).into_owned());
+            each(LogLine { time_ms, run: run.clone(), stream, offset, text });
+        }
+    }
+}
+
+/// Searches a stream of the run in `dir` from an offset. A reader that `follows` it gets an
+/// unfinished line only after the task has ended.
+pub fn search_stream(
+    dir: &Path,
+    stream: OutputStream,
+    from: u64,
+    follows: bool,
+    filter: &LogFilter,
+) -> io::Result<LogPage> {
+    let is_final = !follows || !may_be_running(dir);
+    let (mut matches, mut next) = (Matches::new(filter), from);
+    for _ in 0..CHUNKS_MAX {
+        let chunk = Chunk::read(dir, stream, next, CHUNK_BYTES, is_final)?;
+        chunk.for_each_line(dir, stream, |line| matches.add(line));
+        next = chunk.end();
+        if chunk.is_empty() {
+            break;
+        }
+    }
+    Ok(LogPage { next, ..matches.into_page() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::agent::output::OutputWriter;
+
+    #[test]
+    fn lines_have_the_time_of_their_first_byte_and_are_read_whole() {
+        let node = tempfile::tempdir().expect("a directory");
+        let (dir, stream) = (node.path().join("web.0.7"), OutputStream::Stdout);
+        std::fs::create_dir(&dir).expect("a directory");
+        std::fs::write(dir.join(crate::agent::shim::SOCKET), "").expect("a file");
+        let mut writer = OutputWriter::with_file_size(&dir, stream, 20_000);
+        let long = "x".repeat(2 * LINE_BYTES_MAX) + "\n";
+        for (text, now_ms) in [("a\nb", 100), ("c\n", 200), (&*long, 300), ("d", 400)] {
+            writer.write(text.as_bytes(), now_ms).expect("room");
+        }
+        let search = |from, follows| {
+            let page = search_stream(&dir, stream, from, follows, &LogFilter::default());
+            let page = page.expect("a page");
+            (Vec::from_iter(page.lines.iter().map(|l| (l.time_ms, l.text.len()))), page.next)
+        };
+        let (lines, next) = search(0, true);
+        assert_eq!(lines, [(100, 1), (100, 2), (300, LINE_BYTES_MAX), (300, LINE_BYTES_MAX)]);
+        assert_eq!(search(next, false), (vec![(400, 1)], next + 1));
+    }
+}

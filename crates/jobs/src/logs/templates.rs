@@ -1,0 +1,149 @@
+//! Groups log lines by the statement that wrote them, in the manner of Drain (He et al., ICWS 2017).
+//!
+//! A template is the first words of a line, with `*` for whatever looks like data. A line that
+//! differs from a template in a few words joins it, and turns those words into `*`.
+
+/// Maximum words in a template, and maximum bytes in a word and of a line that are looked at.
+const WORDS_MAX: usize = 16;
+const WORD_BYTES_MAX: usize = 24;
+const LINE_BYTES_MAX: usize = 512;
+const WILDCARD: &str = "*";
+/// Words that tell statements apart, however much else they have in common.
+const LEVELS: [&str; 7] = ["debug", "info", "warn", "warning", "error", "fatal", "critical"];
+/// The word after one that ends like this may be a credential.
+const SECRET_NAMES: [&str; 7] = ["password", "passwd", "secret", "token", "key", "bearer", "basic"];
+const DATE_WORDS: [&str; 19] = [
+    "Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun", "Jan", "Feb", "Mar", "Apr", "May", "Jun",
+    "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
+];
+
+fn is_level(word: &str) -> bool {
+    LEVELS.iter().any(|level| word.eq_ignore_ascii_case(level))
+}
+
+fn names_secret(word: &str) -> bool {
+    let end = |name: &str| word.get(word.len().saturating_sub(name.len())..).unwrap_or_default();
+    SECRET_NAMES.iter().any(|name| end(name).eq_ignore_ascii_case(name))
+}
+
+/// Returns a line's first words, with one wildcard for each run of data.
+fn words(line: &str) -> Vec<&str> {
+    let line = &line[..line.floor_char_boundary(LINE_BYTES_MAX)];
+    let (mut all, mut is_secret) = (Vec::new(), false);
+    for token in line.split(|c: char| c.is_whitespace() || ",;:=\"'{}[]()".contains(c)) {
+        let word = token.trim_end_matches(['.', '!']);
+        if word.is_empty() {
+            continue;
+        }
+        let is_text = word.len() <= WORD_BYTES_MAX
+            && word.starts_with(char::is_alphabetic)
+            && word.chars().all(|c| c.is_alphabetic() || c == '_' || c == '-')
+            && !DATE_WORDS.contains(&word);
+        let kept = if is_text && !is_secret { word } else { WILDCARD };
+        is_secret = names_secret(word);
+        if kept != WILDCARD || all.last() != Some(&WILDCARD) {
+            all.push(kept);
+        }
+        if all.len() == WORDS_MAX {
+            break;
+        }
+    }
+    all
+}
+
+/// Returns in how many words a line differs from a template, if it belongs to it.
+fn distance(template: &[String], words: &[&str]) -> Option<usize> {
+    if template.len() != words.len() {
+        return None;
+    }
+    let (mut same, mut different) = (0, 0);
+    for (known, word) in template.iter().map(String::as_str).zip(words.iter().copied()) {
+        if known == word {
+            same += usize::from(word != WILDCARD);
+        } else if is_level(known) || is_level(word) {
+            return None;
+        } else if known != WILDCARD {
+            different += 1;
+        }
+    }
+    (3 * different <= same).then_some(different)
+}
+
+/// A bounded set of templates, each with a value.
+#[derive(Debug)]
+pub struct Templates<T> {
+    all: Vec<(Vec<String>, T)>,
+    max: usize,
+}
+
+impl<T: Default> Templates<T> {
+    /// Creates a set of at most `max` templates.
+    pub fn new(max: usize) -> Templates<T> {
+        Templates { all: Vec::new(), max }
+    }
+
+    /// Returns the value of a line's template, and whether the line has changed the template.
+    /// Returns `None` if the line needs a new template and there is no room.
+    pub fn classify(&mut self, line: &str) -> Option<(&mut T, bool)> {
+        let words = words(line);
+        let candidates = self.all.iter().enumerate();
+        let nearest =
+            candidates.filter_map(|(i, (known, _))| Some((distance(known, &words)?, i))).min();
+        let Some((different, index)) = nearest else {
+            if self.all.len() >= self.max {
+                return None;
+            }
+            self.all.push((words.into_iter().map(str::to_owned).collect(), T::default()));
+            return self.all.last_mut().map(|(_, value)| (value, false));
+        };
+        let (template, value) = &mut self.all[index];
+        for (known, word) in template.iter_mut().zip(words) {
+            if known.as_str() != word {
+                WILDCARD.clone_into(known);
+            }
+        }
+        Some((value, different > 0))
+    }
+
+    /// Calls `keep` with each template's text and value, and drops those for which it is false.
+    pub fn retain(&mut self, mut keep: impl FnMut(String, &mut T) -> bool) {
+        self.all.retain_mut(|(words, value)| {
+            keep(if words.is_empty() { WILDCARD.into() } else { words.join(" ") }, value)
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_of_one_statement_share_a_template_without_their_data() {
+        let mut templates = Templates::<u32>::new(5);
+        for line in [
+            "Sat Dec 26 10:00:01 INFO user alice has logged in",
+            "Sun Dec 27 11:30:59 INFO user bob has logged in",
+            "Sun Dec 27 11:31:00 ERROR user bob has logged in",
+            r#"127.0.0.1 - - [26/Dec/2026] "GET /item/abc HTTP/1.1" 200 -"#,
+            r#"::1 - - [26/Dec/2026] "GET /x?mail=a@b.c HTTP/1.1" 404 -"#,
+            r#"{"msg":"cannot connect","db_password":"letmein","took":1.5}"#,
+            "",
+        ] {
+            *templates.classify(line).expect("room").0 += 1;
+        }
+        assert!(templates.classify("one too many").is_none());
+        let mut all = Vec::new();
+        templates.retain(|text, count| {
+            all.push(format!("{count} {text}"));
+            true
+        });
+        let expected = [
+            "2 * INFO user * has logged in",
+            "1 * ERROR user bob has logged in",
+            "2 * GET *",
+            "1 msg cannot connect db_password * took *",
+            "1 *",
+        ];
+        assert_eq!(all, expected);
+    }
+}

@@ -1,0 +1,100 @@
+//! A bucket of small objects that the node itself writes, without going through the S3 API.
+
+use crate::api::preconditions::Preconditions;
+use crate::context::StoreContext;
+use crate::error::S3Result;
+use crate::metadata::commit::{ObjectWrite, commit_write};
+use crate::metadata::keyspace::{self as keys, BucketRecord, ObjectMeta, WriteBatch};
+use crate::registry::blobs;
+use crate::time;
+use bytes::Bytes;
+use http::StatusCode;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use synod_kv_coordination::txn::written_at;
+use tokio::runtime::Handle;
+
+const PAGE_SIZE: usize = 1_000;
+
+/// A bucket that is created with its first object. The caller checks permissions.
+#[derive(Clone)]
+pub struct SystemBucket {
+    pub(crate) name: &'static str,
+    pub(crate) ctx: Arc<StoreContext>,
+    /// The object store's runtime, on which all work runs.
+    pub(crate) runtime: Handle,
+}
+
+impl SystemBucket {
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = S3Result<T>> + Send + 'static,
+    ) -> io::Result<T> {
+        self.runtime.spawn(work).await.map_err(io::Error::other)?.map_err(|e| {
+            let is_missing = e.status == StatusCode::NOT_FOUND;
+            io::Error::new(
+                if is_missing { ErrorKind::NotFound } else { ErrorKind::Other },
+                e.to_string(),
+            )
+        })
+    }
+
+    /// Writes an object.
+    pub async fn put(&self, key: String, bytes: Bytes, kind: &'static str) -> io::Result<()> {
+        let (ctx, name) = (self.ctx.clone(), self.name);
+        self.run(async move {
+            if ctx.keys.get(keys::bucket(name)).await?.is_none() {
+                let mut change = WriteBatch::default();
+                change.conditions.push(written_at(keys::bucket(name), 0));
+                let record = BucketRecord { created: time::now(), ..BucketRecord::default() };
+                change.put(keys::bucket(name), &record);
+                // A failed condition means that another node has created it.
+                ctx.keys.commit(change).await?;
+                ctx.keys.barrier().await?;
+            }
+            blobs::write_in(&ctx, (name, key.as_str()), bytes, kind).await
+        })
+        .await
+    }
+
+    /// Reads an object of at most `limit` bytes.
+    pub async fn get(&self, key: String, limit: usize) -> io::Result<Bytes> {
+        let (ctx, name) = (self.ctx.clone(), self.name);
+        self.run(async move { blobs::read_in(&ctx, (name, key.as_str()), limit).await }).await
+    }
+
+    /// Deletes an object, if it exists.
+    pub async fn delete(&self, key: String) -> io::Result<()> {
+        let (ctx, name) = (self.ctx.clone(), self.name);
+        self.run(async move {
+            let (any, nothing) = (Preconditions::default(), WriteBatch::default());
+            commit_write(&ctx, (name, key.as_str()), ObjectWrite::Delete, &any, &nothing)
+                .await
+                .map(drop)
+        })
+        .await
+    }
+
+    /// Returns the keys that start with `prefix` in order, each with its object's size.
+    pub async fn list(&self, prefix: &str) -> io::Result<Vec<(String, u64)>> {
+        let (ctx, mut from) = (self.ctx.clone(), keys::object(self.name, prefix));
+        let (end, skipped) = (keys::prefix_end(&from), keys::object(self.name, "").len());
+        self.run(async move {
+            ctx.keys.barrier().await?;
+            let mut all = Vec::new();
+            loop {
+                let page = ctx.keys.page(from, end.clone(), PAGE_SIZE).await?;
+                let Some(last) = page.last() else { return Ok(all) };
+                from = keys::successor(&last.key);
+                for pair in &page {
+                    let head: ObjectMeta = keys::decode(pair)?;
+                    all.push((
+                        String::from_utf8_lossy(&pair.key[skipped..]).into_owned(),
+                        head.size,
+                    ));
+                }
+            }
+        })
+        .await
+    }
+}

@@ -1,0 +1,235 @@
+//! The log archive: task output in a bucket, where it outlives its task and its machine.
+//!
+//! Agents post segments to a node, so they need no key for the object store. The leader keeps the
+//! bucket within its budget.
+
+use crate::job_api::tickets::query_param;
+use crate::object_store::ObjectStoreSlot;
+use crate::settings::Settings;
+use bytes::Bytes;
+use http::{Method, Response, StatusCode};
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::Duration;
+use synod_http::{Body, Caller, Request, Router, read_body, respond};
+use synod_jobs::logs::{
+    ArchiveBudget, LogFilter, LogPage, Matches, SEGMENT_BYTES_MAX, SegmentInfo, parse_run,
+    read_segment,
+};
+use synod_jobs::now_ms;
+use synod_jobs_placement::validate_name;
+use synod_kv_coordination::RequiredAccess;
+use synod_kv_runtime::MemberHandle;
+use synod_kv_services::{Keyspace, LeaderJob};
+use synod_s3::SystemBucket;
+use tokio::sync::Semaphore;
+
+/// `POST ?job=NAME` stores a segment; an empty one only asks whether there is an archive.
+/// `GET ?job=NAME` with the parameters of a [`LogFilter`] returns a [`LogPage`].
+pub const ARCHIVE_PATH: &str = "/synod/job/archive";
+const BUCKET: &str = "synod-logs";
+const CONTENT_TYPE: &str = "application/gzip";
+const DAY_MS: u64 = 86_400_000;
+/// Time between two rounds of deleting and merging.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum merges in a round.
+const MERGES_MAX: usize = 50;
+/// Maximum searches at once, and maximum compressed bytes that one reads.
+const SEARCHES_MAX: usize = 2;
+const SEARCH_BYTES_MAX: u64 = 256 << 20;
+
+type Refusal = (StatusCode, String);
+
+fn unavailable(e: impl std::fmt::Display) -> Refusal {
+    (StatusCode::SERVICE_UNAVAILABLE, format!("the log archive is unavailable: {e}"))
+}
+
+#[derive(Clone)]
+struct Archive {
+    objects: ObjectStoreSlot,
+    budget: ArchiveBudget,
+    searches: Arc<Semaphore>,
+}
+
+fn permission(request: &Request) -> RequiredAccess {
+    match (request.uri().path(), request.method()) {
+        (ARCHIVE_PATH, &Method::GET) => RequiredAccess::READ_JOBS,
+        (ARCHIVE_PATH, &Method::POST) => RequiredAccess::REPORT_TASKS,
+        _ => RequiredAccess::Root,
+    }
+}
+
+/// Registers the endpoint and the leader's upkeep.
+pub(crate) fn start(
+    router: &mut Router,
+    keyspace: &Keyspace,
+    objects: &ObjectStoreSlot,
+    settings: &Settings,
+) {
+    let age_ms = settings.job_log_days.saturating_mul(DAY_MS);
+    let archive = Archive {
+        objects: objects.clone(),
+        budget: ArchiveBudget { bytes: settings.job_log_bytes, age_ms },
+        searches: Arc::new(Semaphore::new(SEARCHES_MAX)),
+    };
+    if !settings.listen_s3_urls.is_empty() {
+        keyspace.jobs().add(archive.clone());
+    }
+    router.route(ARCHIVE_PATH, permission, move |request: Request, _: Caller| {
+        let archive = archive.clone();
+        async move {
+            let handled = archive.handle(request).await;
+            handled.unwrap_or_else(|(status, why)| respond(status, "text/plain", why + "\n"))
+        }
+    });
+}
+
+impl Archive {
+    fn bucket(&self) -> Result<SystemBucket, Refusal> {
+        let refusal = |why: &str| (StatusCode::NOT_IMPLEMENTED, why.to_owned());
+        if self.budget.bytes == 0 || self.budget.age_ms == 0 {
+            return Err(refusal("the log archive is disabled by job-log-bytes or job-log-days"));
+        }
+        let bucket = self.objects.system_bucket(BUCKET);
+        bucket.ok_or_else(|| refusal("this node has no log archive: it needs --listen-s3-urls"))
+    }
+
+    async fn handle(&self, request: Request) -> Result<Response<Body>, Refusal> {
+        let bad = |why: String| (StatusCode::BAD_REQUEST, why);
+        let (job, is_upload) = (query_param(&request, "job"), request.method() == Method::POST);
+        let filter = LogFilter::from_query(request.uri().query().unwrap_or_default());
+        let segment = match read_body(request.into_body(), SEGMENT_BYTES_MAX).await {
+            Ok(segment) => segment,
+            Err(why) => return Ok(why.into()),
+        };
+        validate_name("job", &job).map_err(bad)?;
+        let bucket = self.bucket()?;
+        if !is_upload {
+            let _permit = self.searches.acquire().await.map_err(unavailable)?;
+            let page = search(&bucket, &job, filter.map_err(bad)?).await.map_err(unavailable)?;
+            let json = serde_json::to_vec(&page).map_err(unavailable)?;
+            return Ok(respond(StatusCode::OK, "application/json", json));
+        }
+        if !segment.is_empty() {
+            let copy = segment.clone();
+            let info = tokio::task::spawn_blocking(move || describe(job, &copy)).await;
+            let info = info.map_err(unavailable)?.map_err(bad)?;
+            bucket.put(info.key(), segment, CONTENT_TYPE).await.map_err(unavailable)?;
+        }
+        Ok(respond(StatusCode::NO_CONTENT, "text/plain", Body::empty()))
+    }
+
+    /// Deletes what exceeds the budget, and merges small segments.
+    async fn maintain(&self, bucket: &SystemBucket) -> io::Result<()> {
+        let mut all = list(bucket, "").await?;
+        all.sort();
+        let evicted = self.budget.evict(&mut all, now_ms());
+        for segment in &evicted {
+            bucket.delete(segment.key()).await?;
+        }
+        if !evicted.is_empty() {
+            let count = evicted.len();
+            tracing::debug!(count, "deleted log segments beyond job-log-bytes or job-log-days");
+        }
+        for group in ArchiveBudget::merges(&all, now_ms()).into_iter().take(MERGES_MAX) {
+            // One unreadable segment must not hold up the other groups.
+            if let Err(e) = merge(bucket, &group).await {
+                tracing::debug!(job = group[0].job, error = %e, "cannot merge log segments");
+            }
+        }
+        Ok(())
+    }
+}
+
+impl LeaderJob for Archive {
+    const NAME: &'static str = "log_archive";
+    const FIRST_CELL_ONLY: bool = true;
+
+    async fn lead(self: Arc<Self>, _cell: MemberHandle) {
+        loop {
+            tokio::time::sleep(UPKEEP_INTERVAL).await;
+            if let Ok(bucket) = self.bucket()
+                && let Err(e) = self.maintain(&bucket).await
+            {
+                tracing::warn!(error = %e, "cannot keep the log archive within its budget");
+            }
+        }
+    }
+}
+
+/// Checks an uploaded segment. Its key depends only on its content, so a retry overwrites it.
+fn describe(job: String, segment: &Bytes) -> Result<SegmentInfo, String> {
+    let (mut first_ms, mut last_ms, mut is_own) = (u64::MAX, 0, true);
+    let read = read_segment(segment, |line| {
+        (first_ms, last_ms) = (first_ms.min(line.time_ms), line.time_ms.max(last_ms));
+        is_own &= parse_run(&line.run).is_some_and(|(of, _)| of == job);
+    });
+    read.map_err(|e| format!("invalid log segment: {e}"))?;
+    if !is_own || first_ms > last_ms {
+        return Err(format!("a log segment must have lines, and only those of job {job}"));
+    }
+    let (unique, bytes) = (synod_base::hash64(&[&segment[..]]), segment.len() as u64);
+    Ok(SegmentInfo { job, first_ms, last_ms, unique, bytes })
+}
+
+async fn list(bucket: &SystemBucket, prefix: &str) -> io::Result<Vec<SegmentInfo>> {
+    let all = bucket.list(prefix).await?;
+    Ok(all.iter().filter_map(|(key, bytes)| SegmentInfo::parse(key, *bytes)).collect())
+}
+
+/// Replaces segments with their concatenation. If this is interrupted, lines are stored twice.
+async fn merge(bucket: &SystemBucket, group: &[SegmentInfo]) -> io::Result<()> {
+    let (mut merged, mut bytes) = (group[0].clone(), Vec::new());
+    for segment in group {
+        bytes.extend_from_slice(&bucket.get(segment.key(), SEGMENT_BYTES_MAX).await?);
+        merged.last_ms = merged.last_ms.max(segment.last_ms);
+    }
+    merged.unique = synod_base::hash64(&[&bytes[..]]);
+    bucket.put(merged.key(), bytes.into(), CONTENT_TYPE).await?;
+    for segment in group {
+        bucket.delete(segment.key()).await?;
+    }
+    Ok(())
+}
+
+/// Searches a job's segments, newest first, until no older line can get into the result.
+async fn search(bucket: &SystemBucket, job: &str, filter: LogFilter) -> io::Result<LogPage> {
+    let mut pending = list(bucket, &format!("{job}/")).await?;
+    let (mut matches, mut read) = (Matches::new(&filter), std::collections::BTreeSet::new());
+    let (mut bytes, mut is_partial) = (0, false);
+    pending.sort_by_key(|segment| segment.last_ms);
+    while let Some(segment) = pending.pop() {
+        if !filter.overlaps(segment.first_ms, segment.last_ms) || !read.insert(segment.clone()) {
+            continue;
+        }
+        bytes += segment.bytes;
+        if !matches.has_room_at(segment.last_ms) {
+            break;
+        } else if bytes > SEARCH_BYTES_MAX {
+            is_partial = true;
+            break;
+        }
+        match bucket.get(segment.key(), SEGMENT_BYTES_MAX).await {
+            Ok(data) => {
+                let filter = filter.clone();
+                let found = tokio::task::spawn_blocking(move || search_segment(&data, &filter));
+                matches.merge(found.await?);
+            }
+            // It was merged into a segment that the listing did not have.
+            Err(e) if e.kind() == ErrorKind::NotFound => {
+                pending = list(bucket, &format!("{job}/")).await?;
+                pending.sort_by_key(|segment| segment.last_ms);
+            }
+            Err(_) => is_partial = true,
+        }
+    }
+    let page = matches.into_page();
+    Ok(LogPage { truncated: page.truncated || is_partial, ..page })
+}
+
+fn search_segment(segment: &[u8], filter: &LogFilter) -> LogPage {
+    let mut matches = Matches::new(filter);
+    let is_damaged = read_segment(segment, |line| matches.add(line)).is_err();
+    let page = matches.into_page();
+    LogPage { truncated: page.truncated || is_damaged, ..page }
+}
