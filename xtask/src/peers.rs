@@ -77,6 +77,13 @@ const KAZOO: [&str; 6] = [
     "pyOpenSSL==25.3.0",
     "pyjks==20.0.0",
 ];
+/// OpenTelemetry's Python SDK, in its own virtual environment.
+const OPENTELEMETRY: [&str; 4] = [
+    "opentelemetry-sdk==1.45.1",
+    "opentelemetry-exporter-otlp-proto-http==1.45.1",
+    "opentelemetry-instrumentation-urllib==0.66b1",
+    "opentelemetry-instrumentation-wsgi==0.66b1",
+];
 /// The last Kafka release that uses ZooKeeper, and its tools, from Maven.
 const KAFKA: [&str; 2] =
     ["org.apache.kafka:kafka_2.13:3.9.1", "org.apache.kafka:kafka-tools:3.9.1"];
@@ -164,6 +171,7 @@ pub fn fetch(root: &Path) -> Result<PathBuf, String> {
     python(&dir, "s3tests", &S3_TESTS)?;
     python(&dir, "patroni", &PATRONI)?;
     python(&dir, "kazoo", &KAZOO)?;
+    python(&dir, "otel", &OPENTELEMETRY)?;
     maven(&dir, "kafka", &KAFKA)?;
     maven(&dir, "hbase", &HBASE)?;
     reference_zookeeper(root)?;

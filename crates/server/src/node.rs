@@ -289,6 +289,7 @@ async fn start_apis(
     crate::job_api::logs::route(&mut router, keyspace, settings);
     crate::job_api::relay_secret::route(&mut router, keyspace);
     crate::job_api::log_archive::start(&mut router, keyspace, objects, settings);
+    crate::job_api::exec::route_tickets(&mut router, keyspace);
     crate::log_tail::route(&mut router);
     let actions = ConsoleActions::route(&mut router, handle, settings);
     let config = collector_config(context, load.clone(), zookeeper.clone(), everywhere.clone());

@@ -56,6 +56,8 @@ pub struct LogFilter {
     pub run: Option<String>,
     /// The only stream.
     pub stream: Option<OutputStream>,
+    /// Leaves out the runs whose tokens are not above this. It is not part of a query string.
+    pub placed_after: i64,
 }
 
 impl LogFilter {
@@ -113,7 +115,9 @@ impl LogFilter {
 
     /// Returns whether lines of this run and stream are wanted.
     pub fn includes_stream(&self, run: &str, stream: OutputStream) -> bool {
+        let token = || run.rsplit('.').next().and_then(|token| token.parse::<i64>().ok());
         self.stream.is_none_or(|wanted| wanted == stream)
+            && (self.placed_after == 0 || token().is_some_and(|token| token > self.placed_after))
             && self.run.as_ref().is_none_or(|wanted| wanted == run)
             && self.task.is_none_or(|wanted| parse_run(run).is_some_and(|(_, task)| task == wanted))
     }

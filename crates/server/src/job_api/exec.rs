@@ -3,7 +3,11 @@
 //! A user who may change the job gets a [ticket](super::tickets) for one request from any node, which
 //! audits it. The request and response bodies here then carry frames to and from the task's shim.
 
-use crate::job_api::tickets::query_param;
+use crate::job_api::access::{Rights, check_job_access, log_denied};
+use crate::job_api::replica::Replica;
+use crate::job_api::tickets::{
+    self, INVALID, ISSUE_EXEC_PATH, TicketSigner, VERIFY_EXEC_PATH, query_param,
+};
 use bytes::Bytes;
 use futures_util::stream;
 use http::{Method, Response, StatusCode};
@@ -14,11 +18,14 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use synod_http::{Body, Caller, Request, Router, respond};
+use synod_http::{Body, Caller, Rejection, Request, Router, read_body, respond};
 use synod_jobs::agent::exec::{self, ExecRequest, FRAME_BYTES_MAX};
 use synod_jobs::logs::parse_run;
+use synod_jobs::{JobSnapshot, Scope, Visibility, now_ms};
 use synod_jobs_placement::validate_name;
-use synod_kv_coordination::RequiredAccess;
+use synod_kv_coordination::{AuthAction, ErrorCode, RequiredAccess, ResourcePolicy, check_access};
+use synod_kv_services::Keyspace;
+use synod_kv_state::KeyPermission;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// `POST ?request=JSON&ticket=TICKET`, where the JSON is an [`ExecRequest`].
@@ -29,7 +36,7 @@ const REQUEST_BYTES_MAX: usize = 8 << 10;
 const USED_RETENTION: Duration = Duration::from_secs(600);
 
 /// Parses a request, and returns it with its job and task.
-pub(crate) fn parse_request(json: &str) -> Result<(ExecRequest, String, u32), String> {
+fn parse_request(json: &str) -> Result<(ExecRequest, String, u32), String> {
     if json.len() > REQUEST_BYTES_MAX {
         return Err(format!("the command is too long: the limit is {REQUEST_BYTES_MAX} bytes"));
     }
@@ -45,6 +52,90 @@ pub(crate) fn parse_request(json: &str) -> Result<(ExecRequest, String, u32), St
     Ok((request, job, task))
 }
 
+/// Checks that the caller may change a job. A role that is limited to an application must also be
+/// allowed to deploy the job as it is, since a command can use the job's secrets and privileges.
+fn authorize(keyspace: &Keyspace, caller: &Caller, job: &str, run: &str) -> Result<(), Rejection> {
+    let token = run.rsplit('.').next().and_then(|token| token.parse().ok()).unwrap_or(0);
+    check_job_access(keyspace, caller, job, Some(token), KeyPermission::Write)?;
+    let (users, principal) = (keyspace.users(), &caller.identity);
+    let all_jobs = AuthAction::Call(RequiredAccess::REPORT_TASKS);
+    if check_access(&users, principal, all_jobs, ResourcePolicy::Abstains).is_ok() {
+        return Ok(());
+    }
+    let view = Replica::of(keyspace).view(&Scope::Job(job.into()), Visibility::All);
+    let record = view.ok().and_then(|mut view| view.jobs.remove(job)).map(|stored| stored.record);
+    let checked = record.ok_or_else(|| "the job is gone".to_owned()).and_then(|record| {
+        // The instance may still run an earlier version.
+        let earlier = record.rollout.previous.as_deref().into_iter().chain(&record.rollout.past);
+        let mut specs = earlier.map(|version| &version.job).chain([&record.job]);
+        let rights = Rights { users: &users, principal };
+        let checked = specs.try_for_each(|spec| rights.check_job(&JobSnapshot::default(), spec));
+        checked.map_err(|e| e.to_string())
+    });
+    checked.map_err(|why| {
+        log_denied(caller, "JobExec", job);
+        let why = format!("permission denied: the user could not deploy this job: {why}");
+        Rejection(ErrorCode::PermissionDenied, why)
+    })
+}
+
+/// Audits a command and returns its ticket, which is empty in a cluster without users.
+fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Body> {
+    // A change to roles after this ends the ticket.
+    let signer = TicketSigner::of(keyspace).for_commands();
+    let (request, job, task) = match parse_request(json) {
+        Ok(parsed) => parsed,
+        Err(why) => return respond(StatusCode::BAD_REQUEST, "text/plain", why + "\n"),
+    };
+    if let Err(rejection) = authorize(keyspace, caller, &job, &request.run) {
+        return rejection.to_response();
+    }
+    let ticket = tickets::issue(&signer, json, now_ms());
+    if ticket.is_none() && signer.has_users() {
+        let why = "this node lacks the key that opens the sealed secrets\n";
+        return respond(StatusCode::SERVICE_UNAVAILABLE, "text/plain", why);
+    }
+    let (user, address) = (caller.identity.user().map(|user| &**user), caller.address.ip());
+    let command = format!("{:?}", request.command);
+    tracing::info!(
+        target: "synod::audit",
+        event = "exec",
+        user,
+        %address,
+        job,
+        task,
+        command,
+        "a command in a task was authorized"
+    );
+    respond(StatusCode::OK, "text/plain", ticket.unwrap_or_default())
+}
+
+/// Registers a node's endpoints that issue and verify tickets.
+pub(crate) fn route_tickets(router: &mut Router, keyspace: &Keyspace) {
+    let permission = |request: &Request| match (request.uri().path(), request.method()) {
+        // The handler checks the job.
+        (ISSUE_EXEC_PATH, &Method::POST) => RequiredAccess::User,
+        (VERIFY_EXEC_PATH, _) => RequiredAccess::Public,
+        _ => RequiredAccess::Root,
+    };
+    let issuer = keyspace.clone();
+    router.route(ISSUE_EXEC_PATH, permission, move |request: Request, caller: Caller| {
+        let issuer = issuer.clone();
+        async move {
+            match read_body(request.into_body(), REQUEST_BYTES_MAX).await {
+                Ok(body) => issue(&issuer, &caller, &String::from_utf8_lossy(&body)),
+                Err(why) => why.into(),
+            }
+        }
+    });
+    let verifier = keyspace.clone();
+    router.route(VERIFY_EXEC_PATH, permission, move |request: Request, _: Caller| {
+        let (json, ticket) = (query_param(&request, "task"), query_param(&request, "ticket"));
+        let verdict = TicketSigner::of(&verifier).for_commands().verdict(&json, &ticket);
+        std::future::ready(respond(StatusCode::OK, "text/plain", verdict))
+    });
+}
+
 /// The tickets that have started a command. A ticket that was overheard must not start another.
 #[derive(Default)]
 struct UsedTickets(Mutex<BTreeMap<String, Instant>>);
@@ -58,12 +149,13 @@ impl UsedTickets {
     }
 }
 
-/// Registers the endpoint for the tasks in `dir`. `is_allowed` gets a request's JSON and its ticket.
-pub(crate) fn route(
-    router: &mut Router,
-    dir: PathBuf,
-    is_allowed: impl Fn(&str, &str) -> bool + Send + Sync + 'static,
-) {
+/// Registers the endpoint for the tasks in `dir`. A worker has no keyspace, and its guard checks the
+/// ticket instead.
+pub(crate) fn route(router: &mut Router, dir: PathBuf, keyspace: Option<Keyspace>) {
+    let is_allowed = move |json: &str, ticket: &str| {
+        let signer = keyspace.as_ref().map(|keyspace| TicketSigner::of(keyspace).for_commands());
+        signer.is_none_or(|signer| signer.verdict(json, ticket) != INVALID)
+    };
     let used = Arc::new(UsedTickets::default());
     let permission = |request: &Request| match (request.uri().path(), request.method()) {
         (EXEC_PATH, &Method::POST) => RequiredAccess::Public,

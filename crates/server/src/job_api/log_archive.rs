@@ -3,6 +3,7 @@
 //! Agents post segments to a node, so they need no key for the object store. The leader keeps the
 //! bucket within its budget.
 
+use crate::job_api::access::check_job_access;
 use crate::job_api::tickets::query_param;
 use crate::object_store::ObjectStoreSlot;
 use crate::settings::Settings;
@@ -11,16 +12,20 @@ use http::{Method, Response, StatusCode};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
-use synod_http::{Body, Caller, Request, Router, read_body, respond};
+use synod_http::{Body, Caller, Rejection, Request, Router, read_body, respond};
 use synod_jobs::logs::{
     ArchiveBudget, LogFilter, LogPage, Matches, SEGMENT_BYTES_MAX, SegmentInfo, parse_run,
     read_segment,
 };
 use synod_jobs::now_ms;
 use synod_jobs_placement::validate_name;
-use synod_kv_coordination::RequiredAccess;
+use synod_kv_coordination::txn::single_key;
+use synod_kv_coordination::{
+    AuthAction, JOB_RECORDS, RequiredAccess, ResourcePolicy, check_access,
+};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::{Keyspace, LeaderJob};
+use synod_kv_state::KeyPermission;
 use synod_s3::SystemBucket;
 use tokio::sync::Semaphore;
 
@@ -53,10 +58,25 @@ struct Archive {
 
 fn permission(request: &Request) -> RequiredAccess {
     match (request.uri().path(), request.method()) {
-        (ARCHIVE_PATH, &Method::GET) => RequiredAccess::READ_JOBS,
+        // The handler checks the job.
+        (ARCHIVE_PATH, &Method::GET) => RequiredAccess::User,
         (ARCHIVE_PATH, &Method::POST) => RequiredAccess::REPORT_TASKS,
         _ => RequiredAccess::Root,
     }
+}
+
+/// Checks that the caller may read a job, and returns the revision after which its runs must have
+/// been placed. An earlier job of the same name may have belonged to another application.
+fn authorize(keyspace: &Keyspace, caller: &Caller, job: &str) -> Result<i64, Rejection> {
+    let all_jobs = AuthAction::Call(RequiredAccess::READ_JOBS);
+    if check_access(&keyspace.users(), &caller.identity, all_jobs, ResourcePolicy::Abstains).is_ok()
+    {
+        return Ok(0);
+    }
+    check_job_access(keyspace, caller, job, None, KeyPermission::Read)?;
+    let key = single_key(format!("{JOB_RECORDS}{job}"));
+    let stored = keyspace.handle().published().page(&key, 1, usize::MAX).unwrap_or_default().pop();
+    Ok(stored.map_or(i64::MAX, |stored| stored.create_revision))
 }
 
 /// Registers the endpoint and the leader's upkeep.
@@ -75,10 +95,16 @@ pub(crate) fn start(
     if !settings.listen_s3_urls.is_empty() {
         keyspace.jobs().add(archive.clone());
     }
-    router.route(ARCHIVE_PATH, permission, move |request: Request, _: Caller| {
-        let archive = archive.clone();
+    let keyspace = keyspace.clone();
+    router.route(ARCHIVE_PATH, permission, move |request: Request, caller: Caller| {
+        let (archive, is_upload) = (archive.clone(), request.method() == Method::POST);
+        let job = query_param(&request, "job");
+        let authorized = if is_upload { Ok(0) } else { authorize(&keyspace, &caller, &job) };
         async move {
-            let handled = archive.handle(request).await;
+            let handled = match authorized {
+                Ok(placed_after) => archive.handle(request, placed_after).await,
+                Err(rejection) => Ok(rejection.to_response()),
+            };
             handled.unwrap_or_else(|(status, why)| respond(status, "text/plain", why + "\n"))
         }
     });
@@ -94,7 +120,7 @@ impl Archive {
         bucket.ok_or_else(|| refusal("this node has no log archive: it needs --listen-s3-urls"))
     }
 
-    async fn handle(&self, request: Request) -> Result<Response<Body>, Refusal> {
+    async fn handle(&self, request: Request, placed_after: i64) -> Result<Response<Body>, Refusal> {
         let bad = |why: String| (StatusCode::BAD_REQUEST, why);
         let (job, is_upload) = (query_param(&request, "job"), request.method() == Method::POST);
         let filter = LogFilter::from_query(request.uri().query().unwrap_or_default());
@@ -106,7 +132,8 @@ impl Archive {
         let bucket = self.bucket()?;
         if !is_upload {
             let _permit = self.searches.acquire().await.map_err(unavailable)?;
-            let page = search(&bucket, &job, filter.map_err(bad)?).await.map_err(unavailable)?;
+            let filter = LogFilter { placed_after, ..filter.map_err(bad)? };
+            let page = search(&bucket, &job, filter).await.map_err(unavailable)?;
             let json = serde_json::to_vec(&page).map_err(unavailable)?;
             return Ok(respond(StatusCode::OK, "application/json", json));
         }

@@ -17,6 +17,10 @@ use synod_kv_services::Keyspace;
 pub const ISSUE_PATH: &str = "/synod/job/ticket";
 /// Verifies a ticket: `?task=JOB.NUMBER.TOKEN&ticket=TICKET`. The body is one of the three words below.
 pub(crate) const VERIFY_PATH: &str = "/synod/job/verify";
+/// Issues a ticket for the command in the body. See [`super::exec`].
+pub const ISSUE_EXEC_PATH: &str = "/synod/job/exec-ticket";
+/// Like [`VERIFY_PATH`], with a command's request in place of the run.
+pub(crate) const VERIFY_EXEC_PATH: &str = "/synod/job/exec-verify";
 pub(crate) const VALID: &str = "valid";
 pub(crate) const INVALID: &str = "invalid";
 pub(crate) const NO_USERS: &str = "no-users";
@@ -42,6 +46,30 @@ impl TicketSigner {
         let users = keyspace.users();
         let secret = keyspace.sealer().signing_secret(&users).unwrap_or_default();
         TicketSigner { has_users: users.enabled, revision: users.revision, secret }
+    }
+
+    /// Returns the signer of tickets for commands. It has a secret of its own, because a reader can
+    /// have any text signed as the name of a run.
+    pub(crate) fn for_commands(self) -> TicketSigner {
+        let derived = signing_key(&self).map(|key| hmac::sign(&key, b"commands"));
+        let secret = derived.map(|tag| Bytes::copy_from_slice(tag.as_ref())).unwrap_or_default();
+        TicketSigner { secret, ..self }
+    }
+
+    /// Returns whether the cluster needs tickets.
+    pub(crate) fn has_users(&self) -> bool {
+        self.has_users
+    }
+
+    /// Returns [`VALID`], [`INVALID`] or [`NO_USERS`].
+    pub(crate) fn verdict(&self, subject: &str, ticket: &str) -> &'static str {
+        if !self.has_users {
+            NO_USERS
+        } else if is_valid(self, subject, ticket, now_ms()) {
+            VALID
+        } else {
+            INVALID
+        }
     }
 }
 
@@ -100,11 +128,7 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace) {
     router.route(VERIFY_PATH, permission, move |request: Request, _: Caller| {
         let signer = TicketSigner::of(&verifier);
         let (run, ticket) = (query_param(&request, "task"), query_param(&request, "ticket"));
-        let verdict = match signer.has_users {
-            false => NO_USERS,
-            true if is_valid(&signer, &run, &ticket, now_ms()) => VALID,
-            true => INVALID,
-        };
+        let verdict = signer.verdict(&run, &ticket);
         std::future::ready(respond(StatusCode::OK, "text/plain", verdict))
     });
 }

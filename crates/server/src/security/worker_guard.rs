@@ -1,10 +1,13 @@
-//! Authorizes reads of a worker's task output.
+//! Authorizes reads of a worker's task output, and commands in its tasks.
 //!
-//! A cluster with users requires a [ticket](crate::job_tickets). The worker's key is accepted only
+//! A cluster with users requires a [ticket](crate::job_api::tickets). The worker's key is accepted only
 //! while the cluster issues no tickets, because it has no users or its nodes are too old. If no
 //! node responds, access is denied.
 
-use crate::job_api::tickets::{INVALID, NO_USERS, VALID, VERIFY_PATH, query_param};
+use crate::job_api::exec::EXEC_PATH;
+use crate::job_api::tickets::{
+    INVALID, NO_USERS, VALID, VERIFY_EXEC_PATH, VERIFY_PATH, query_param,
+};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -46,7 +49,13 @@ impl Verifier {
     }
 
     async fn verify(&self, run: &str, ticket: &str) -> Verdict {
-        let path = format!("{VERIFY_PATH}?task={}&ticket={}", url_encode(run), url_encode(ticket));
+        self.verify_at(VERIFY_PATH, run, ticket).await
+    }
+
+    async fn verify_at(&self, endpoint: &str, subject: &str, ticket: &str) -> Verdict {
+        // Whoever may read jobs knows the key, so it never stands in for a command's ticket.
+        let allows_fallback = endpoint == VERIFY_PATH;
+        let path = format!("{endpoint}?task={}&ticket={}", url_encode(subject), url_encode(ticket));
         let (first, count) = (self.preferred.load(Relaxed), self.endpoints.len());
         let mut fallback = Verdict::Unreachable;
         for offset in 0..count {
@@ -59,7 +68,7 @@ impl Verifier {
                 (200, INVALID) => Verdict::Invalid,
                 (200, NO_USERS) => Verdict::NoTickets,
                 // An older node without the endpoint.
-                (401 | 403 | 404, _) if !self.has_seen_tickets.load(Relaxed) => {
+                (401 | 403 | 404, _) if allows_fallback && !self.has_seen_tickets.load(Relaxed) => {
                     fallback = Verdict::NoTickets;
                     continue;
                 }
@@ -96,13 +105,17 @@ impl Guard for OutputGuard {
     fn admit(&self, request: &Request, _: RequiredAccess, caller: &mut Caller) -> Admission {
         let header = request.headers().get("authorization");
         let has_key = header.is_some_and(|header| header.as_bytes() == self.key_header.as_bytes());
-        let (run, ticket) = (query_param(request, "task"), query_param(request, "ticket"));
+        let (endpoint, subject) = match request.uri().path() {
+            EXEC_PATH => (VERIFY_EXEC_PATH, query_param(request, "request")),
+            _ => (VERIFY_PATH, query_param(request, "task")),
+        };
+        let ticket = query_param(request, "ticket");
         if !has_key && ticket.is_empty() {
             return Admission::Reject(rejection(Verdict::Invalid));
         }
         let (verifier, who) = (self.verifier.clone(), caller.identity.clone());
         Admission::Deferred(Box::pin(async move {
-            match verifier.verify(&run, &ticket).await {
+            match verifier.verify_at(endpoint, &subject, &ticket).await {
                 Verdict::Valid => Ok(who),
                 Verdict::NoTickets if has_key => Ok(who),
                 other => Err(rejection(other)),

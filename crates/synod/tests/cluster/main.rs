@@ -45,6 +45,7 @@ mod monitor_crashes;
 mod node_starts;
 mod objects;
 mod objects_faults;
+mod observability;
 mod partitions;
 mod prometheus;
 mod proxy;
