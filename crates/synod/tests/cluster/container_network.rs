@@ -268,6 +268,13 @@ fn run_applications(mut cluster: Cluster) {
         let answer = page(&web, &format!("/cgi-bin/get?db:{port}"));
         assert!(answer.starts_with("shop-db-0 pid=1 "), "port {port}: {answer}");
     }
+    // A command runs as the container's user and in its network, and the relay counts the calls.
+    let script = "busybox id -u; busybox wget -qO- http://db/";
+    let inside = run(&at, &["job", "exec", "shop-web", "--", "sh", "-c", script]);
+    assert!(text(&inside.stdout).starts_with("33\nshop-db-0 "), "{inside:?}");
+    let calls = "synod_service_requests_total%7Bcaller=%22shop-web%22,service=%22shop-db%22,\
+                 task=%220@n0%22,code_class=%222xx%22%7D==5";
+    wait_for_page(&cluster.endpoint(0), &format!("/api/v1/query?query={calls}"), "shop-db");
     assert_eq!(page(&web, &format!("/cgi-bin/get?{outside}")), "outside\n");
     let get = ["busybox", "wget", "-qO-", "http://db:5432/"];
     let once =
