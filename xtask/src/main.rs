@@ -45,6 +45,7 @@ cargo xtask <command>
   compare dashboards  measure dashboards' queries beside Prometheus; writes docs/internals/performance.md
   compare deploys  what clients notice of updates and faults, beside Docker Swarm; writes docs/internals/performance.md
   compare etcd     measure Synod and etcd in one run; writes docs/internals/performance.md
+  compare recording  measure what recording costs a balancer and a worker; writes docs/internals/performance.md
   compare idle     measure what an idle cluster, its monitoring and sessions cost; writes docs/internals/performance.md
   compare locks    measure Synod's locks and ZooKeeper's in one run; writes docs/internals/performance.md
   compare mapreduce [MIB-TO-SORT MIB-TO-COUNT]
@@ -86,6 +87,7 @@ fn main() -> ExitCode {
         ["compare", "dashboards"] => compare::dashboards(&root()),
         ["compare", "deploys"] => compare::deploys(&root()),
         ["compare", "etcd", rest @ ..] => compare::etcd(&root(), rest),
+        ["compare", "recording", rest @ ..] => compare::recording(&root(), rest),
         ["compare", "idle"] => compare::idle(&root()),
         ["compare", "locks", rest @ ..] => compare::locks(&root(), rest),
         ["compare", "words", rest @ ..] => compare::word_count(&root(), rest),

@@ -13,6 +13,7 @@ mod objects;
 mod outages;
 mod protocols;
 mod proxies;
+mod recording;
 mod series;
 mod servers;
 mod sizes;
@@ -32,6 +33,7 @@ pub use objects::objects;
 pub use outages::outages;
 pub use protocols::protocols;
 pub use proxies::proxies;
+pub use recording::recording;
 pub use series::series;
 pub use sizes::sizes;
 pub use takeover::takeover;
@@ -67,7 +69,7 @@ fn seconds<'a>(args: &[&'a str]) -> Result<&'a str, String> {
     match args {
         ["--seconds", s] => Ok(s),
         [] => Ok("5"),
-        _ => Err("usage: compare etcd|locks|protocols|zookeeper [--seconds S]".into()),
+        _ => Err("usage: compare etcd|locks|protocols|recording|zookeeper [--seconds S]".into()),
     }
 }
 

@@ -28,7 +28,7 @@ struct Sides<'a> {
     _running: ChildGuard,
 }
 
-fn wait_for_port(port: u16) -> Result<(), String> {
+pub(super) fn wait_for_port(port: u16) -> Result<(), String> {
     let begun = Instant::now();
     while TcpStream::connect(("127.0.0.1", port)).is_err() {
         if begun.elapsed() > Duration::from_secs(10) {
@@ -40,7 +40,7 @@ fn wait_for_port(port: u16) -> Result<(), String> {
 }
 
 /// Starts a single-threaded program pinned to one core.
-fn spawn_pinned(
+pub(super) fn spawn_pinned(
     core: &str,
     tools: &Balancers,
     program: &Path,
@@ -55,7 +55,7 @@ fn spawn_pinned(
 
 /// Configures nginx as a single process, so that its CPU time is the worker's and no child is left
 /// behind.
-fn nginx_config(dir: &Path, server: &str) -> String {
+pub(super) fn nginx_config(dir: &Path, server: &str) -> String {
     let dir = dir.display();
     format!(
         "daemon off; master_process off; worker_processes 1; pid {dir}/nginx.pid; error_log {dir}/errors;\n\
@@ -66,7 +66,7 @@ fn nginx_config(dir: &Path, server: &str) -> String {
     )
 }
 
-fn write(path: &Path, text: impl AsRef<[u8]>) -> Result<String, String> {
+pub(super) fn write(path: &Path, text: impl AsRef<[u8]>) -> Result<String, String> {
     std::fs::write(path, text).map_err(|e| format!("{}: {e}", path.display()))?;
     Ok(path.display().to_string())
 }
