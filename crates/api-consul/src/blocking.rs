@@ -4,10 +4,13 @@
 //! includes the latest deletion of any key. Whether that deletion was in the range is decided by
 //! counting the range at the client's index.
 
+use crate::catalog::Catalog;
+use crate::catalog::query::Answer;
 use crate::error::{Error, Result};
 use crate::kv_store::{State, Store, get};
 use crate::limits::BLOCKING_QUERIES_MAX;
 use crate::request::ReadOptions;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_http::ServerStats;
 use synod_kv_state::{KeyRange, KeyValue};
@@ -69,8 +72,12 @@ impl Revisions {
 fn revisions(state: &State, query: &Query, pairs: &[KeyValue]) -> Result<Revisions> {
     let newest = pairs.iter().map(|pair| pair.mod_revision as u64).max();
     let is_existing_key = query.range.end.is_empty() && newest.is_some();
-    let marker = if is_existing_key { None } else { get(state, query.deletion_marker.clone())? };
-    let deletion = marker.map_or(0, |pair| pair.mod_revision as u64);
+    let deletion = if is_existing_key {
+        0
+    } else {
+        let marker = get(state, query.deletion_marker.clone())?;
+        marker.map_or(state.revision(), |pair| pair.mod_revision) as u64
+    };
     Ok(Revisions { current: state.revision() as u64, newest, deletion })
 }
 
@@ -106,17 +113,51 @@ impl Store {
             // Waiting must not keep an old state or a large result in memory.
             drop((state, pairs));
             let (paused, left) = (Instant::now(), options.wait.saturating_sub(started.elapsed()));
-            is_last = left.is_zero() || !self.wait(query, from, left, connections).await?;
+            let change =
+                self.keyspace.wait_for_change_within(query.range.clone(), from, false, left);
+            is_last = left.is_zero() || !self.wait(change, options, connections).await?;
             waited += paused.elapsed();
         }
     }
 
-    /// Returns whether the range may have changed at or after the revision `from`.
+    /// Reads the catalog with `answer`. With an index or a `hash`, waits until the answer differs from
+    /// the client's, the time is up, or the node drains its `connections`. Also returns the time waited.
+    pub async fn query_catalog(
+        &self,
+        (options, hash): (ReadOptions, &str),
+        connections: &ServerStats,
+        answer: Arc<dyn Fn(&Catalog) -> Result<Answer> + Send + Sync>,
+    ) -> Result<(Answer, Duration)> {
+        if !options.is_stale {
+            self.keyspace.barrier().await?;
+        }
+        self.load_catalog().await?;
+        let mut changes = self.catalog.subscribe();
+        let (started, mut waited) = (Instant::now(), Duration::ZERO);
+        let mut known = (!hash.is_empty()).then(|| hash.to_owned());
+        let mut is_last = options.index == 0 && known.is_none();
+        loop {
+            let (catalog, answer) = (changes.borrow_and_update().clone(), answer.clone());
+            let found =
+                self.keyspace.run_sized((catalog.size(), 0), move || answer(&catalog)).await??;
+            // The index also rises for changes outside the result, which wake nobody.
+            if is_last || found.index > options.index && known.as_ref() != Some(&found.hash) {
+                return Ok((found, waited));
+            }
+            known = Some(found.hash);
+            drop(found.body);
+            let (paused, left) = (Instant::now(), options.wait.saturating_sub(started.elapsed()));
+            let change = async { tokio::time::timeout(left, changes.changed()).await.is_ok() };
+            is_last = left.is_zero() || !self.wait(change, options, connections).await?;
+            waited += paused.elapsed();
+        }
+    }
+
+    /// Waits for `change`, which returns `false` on a timeout. Returns whether there may be news.
     async fn wait(
         &self,
-        query: &Query,
-        from: i64,
-        timeout: Duration,
+        change: impl Future<Output = bool>,
+        options: ReadOptions,
         connections: &ServerStats,
     ) -> Result<bool> {
         if self.metrics.blocking_queries.get() >= BLOCKING_QUERIES_MAX {
@@ -125,14 +166,12 @@ impl Store {
             )));
         }
         let _waiting = self.metrics.blocking_queries.track();
-        let change =
-            self.keyspace.wait_for_change_within(query.range.clone(), from, false, timeout);
         tokio::select! {
             is_woken = change => {
                 self.metrics.wakeups.add(u64::from(is_woken));
                 Ok(is_woken)
             }
-            why = self.lose_quorum(), if !query.options.is_stale => Err(why),
+            why = self.lose_quorum(), if !options.is_stale => Err(why),
             () = connections.on_drain() => Ok(false),
         }
     }

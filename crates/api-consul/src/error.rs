@@ -18,6 +18,8 @@ pub enum Error {
     Denied,
     /// The session to renew has ended or never existed.
     NoSession(String),
+    /// The agent has no such service or check.
+    NotFound(String),
     /// The path does not take this method.
     Method(String),
     /// The named thing exceeds a limit, given with its unit.
@@ -35,7 +37,7 @@ impl Error {
         match self {
             Error::BadRequest(_) => StatusCode::BAD_REQUEST,
             Error::Denied => StatusCode::FORBIDDEN,
-            Error::NoSession(_) => StatusCode::NOT_FOUND,
+            Error::NoSession(_) | Error::NotFound(_) => StatusCode::NOT_FOUND,
             Error::Method(_) => StatusCode::METHOD_NOT_ALLOWED,
             Error::TooLarge(..) => StatusCode::PAYLOAD_TOO_LARGE,
             Error::Busy(_) => StatusCode::TOO_MANY_REQUESTS,
@@ -60,7 +62,10 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Error::BadRequest(why) | Error::Rejected(why) | Error::Busy(why) => f.write_str(why),
+            Error::BadRequest(why)
+            | Error::Rejected(why)
+            | Error::Busy(why)
+            | Error::NotFound(why) => f.write_str(why),
             Error::Denied => f.write_str("Permission denied"),
             Error::NoSession(id) => write!(f, "Session id '{}' not found", id.escape_debug()),
             Error::Method(method) => write!(f, "method {method} not allowed"),

@@ -58,6 +58,8 @@ pub struct Snapshot {
     pub revision: i64,
     /// The entries that the operations name, except those that only `delete-tree` covers.
     pub entries: BTreeMap<String, Entry>,
+    /// The revision of the keys' deletion marker, or 0 if it is missing.
+    pub deletion: i64,
     /// Those of the sessions named by `lock` that are alive.
     pub live_sessions: BTreeSet<String>,
     /// Those of the keys named by `lock` that are in a lock delay.
@@ -153,7 +155,7 @@ fn guards(ops: &[KvOp], snapshot: &Snapshot) -> Vec<Compare> {
         match &op.verb {
             Verb::GetTree => guards.extend([
                 not_written_after(entry_range(&op.key), snapshot.revision),
-                unchanged(layout::key_deletion_marker()),
+                written_at(layout::key_deletion_marker(), snapshot.deletion),
             ]),
             Verb::Lock(id) => guards.extend([
                 key_exists(layout::session_key(id, layout::TTL)),

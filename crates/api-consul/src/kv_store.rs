@@ -1,14 +1,16 @@
 //! Reads the keyspace, and commits operations on Consul's keys.
 
+use crate::catalog::store::CatalogCache;
 use crate::error::{Error, Result};
 use crate::kv::{self, KvOp, Snapshot, TxnOutcome, Verb, check_read_size};
 use crate::layout::{self, Entry, NODE, TTL};
-use crate::limits::{CONFLICT_TIMEOUT, READ_BYTES_MAX, READ_KEYS_MAX};
+use crate::limits::{CONFLICT_TIMEOUT, READ_KEYS_MAX};
 use crate::metrics::Metrics;
 use crate::rights::{Client, stored_range};
+use bytes::Bytes;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_kv_coordination::txn::single_key;
+use synod_kv_coordination::txn::{put, single_key};
 use synod_kv_runtime::HostView;
 use synod_kv_services::{Keyspace, lock_backoff};
 use synod_kv_state::{
@@ -18,6 +20,9 @@ use synod_kv_state::{
 /// Larger ranges are read on a blocking thread.
 const INLINE_KEYS_MAX: usize = 1_000;
 const INLINE_BYTES_MAX: usize = 256 << 10;
+/// The keys and the bytes of values after which a large read checks its limits again.
+const PAGE_KEYS: usize = 128;
+const PAGE_BYTES: usize = 1 << 20;
 /// Leases last whole seconds, so an acquisition waits for a shorter lock delay instead of failing.
 const SHORT_DELAY: Duration = Duration::from_secs(1);
 
@@ -29,6 +34,7 @@ pub type State = Arc<PublishedState<HostView>>;
 pub struct Store {
     pub keyspace: Keyspace,
     pub metrics: Metrics,
+    pub catalog: CatalogCache,
 }
 
 /// Reads one key.
@@ -39,6 +45,28 @@ pub fn get(state: &State, key: String) -> Result<Option<KeyValue>> {
 /// Returns the bytes of the keys and values.
 pub fn size(pairs: &[KeyValue]) -> usize {
     pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum()
+}
+
+/// Reads a range page by page, and stops as soon as it exceeds the limits of one request.
+fn read_pages(state: &State, mut range: KeyRange, keys_only: bool) -> Result<Vec<KeyValue>> {
+    let (mut pairs, mut bytes) = (Vec::new(), 0);
+    loop {
+        let mut page = state.page(&range, PAGE_KEYS, PAGE_BYTES)?;
+        let Some(last) = page.last() else { return Ok(pairs) };
+        range.key = [&last.key[..], &[0]].concat().into();
+        if keys_only {
+            for pair in &mut page {
+                // The key may share its buffer with the value.
+                (pair.key, pair.value) = (Bytes::copy_from_slice(&pair.key), Bytes::new());
+            }
+        }
+        bytes += size(&page);
+        pairs.append(&mut page);
+        check_read_size(pairs.len(), bytes)?;
+        if range.end.is_empty() {
+            return Ok(pairs);
+        }
+    }
 }
 
 impl Store {
@@ -53,23 +81,13 @@ impl Store {
         range: KeyRange,
         keys_only: bool,
     ) -> Result<Vec<KeyValue>> {
-        let limit = READ_KEYS_MAX + 1;
-        let request =
-            RangeRequest { range, keys_only, limit: limit as i64, ..RangeRequest::default() };
-        let few = state.range_if_cheap(&request, INLINE_KEYS_MAX, INLINE_BYTES_MAX)?;
-        let pairs = match few {
-            Some(Ok(found)) => found.kvs,
-            _ if keys_only => {
-                self.keyspace.read_as(state.clone(), request, |found, _| found.kvs).await?
-            }
-            _ => {
-                let state = state.clone();
-                let read = move || state.page(&request.range, limit, READ_BYTES_MAX);
-                self.keyspace.run_blocking(read).await??
-            }
-        };
-        check_read_size(pairs.len(), size(&pairs))?;
-        Ok(pairs)
+        let limit = READ_KEYS_MAX as i64;
+        let request = RangeRequest { range, keys_only, limit, ..RangeRequest::default() };
+        if let Some(Ok(few)) = state.range_if_cheap(&request, INLINE_KEYS_MAX, INLINE_BYTES_MAX)? {
+            return Ok(few.kvs);
+        }
+        let state = state.clone();
+        self.keyspace.run_blocking(move || read_pages(&state, request.range, keys_only)).await?
     }
 
     /// Counts the keys of a range at a revision, or at the state's own for 0.
@@ -85,7 +103,14 @@ impl Store {
         permit: impl Fn(&AuthStore) -> synod_kv_services::Result<()>,
     ) -> Result<Option<i64>> {
         let command = Command::Txn(txn);
-        let (outcome, at) = self.keyspace.commit_if_permitted(&command, permit).await?;
+        let mut committed = self.keyspace.commit_if_permitted(&command, &permit).await;
+        if committed.as_ref().is_err_and(synod_kv_services::Error::is_no_space)
+            && let Command::Txn(txn) = command
+            && let Some(txn) = layout::without_puts(txn)
+        {
+            committed = self.keyspace.commit_if_permitted(&Command::Txn(txn), &permit).await;
+        }
+        let (outcome, at) = committed?;
         Ok(matches!(outcome, Outcome::Txn(result) if result.succeeded).then_some(at.revision))
     }
 
@@ -116,11 +141,19 @@ impl Store {
         let started = Instant::now();
         loop {
             permit(&self.keyspace.users())?;
-            let (outcome, txn) = kv::plan(ops, &self.snapshot(ops).await?)?;
+            let snapshot = self.snapshot(ops).await?;
+            let (outcome, txn) = kv::plan(ops, &snapshot)?;
             match txn {
                 None if is_synced => return Ok(outcome),
                 None => self.keyspace.barrier().await?,
-                Some(txn) => {
+                Some(mut txn) => {
+                    if snapshot.deletion == 0 {
+                        // Without the marker, the index of every list rises with every revision.
+                        let marker = put(layout::key_deletion_marker(), "", 0);
+                        if !txn.success.contains(&marker) {
+                            txn.success.push(marker);
+                        }
+                    }
                     let committed = self.commit(txn, permit).await?;
                     if let Some(revision) = committed {
                         return Ok(outcome.committed_at(revision));
@@ -136,7 +169,9 @@ impl Store {
     /// Reads what the operations depend on.
     async fn snapshot(&self, ops: &[KvOp]) -> Result<Snapshot> {
         let state = self.state();
-        let mut snapshot = Snapshot { revision: state.revision(), ..Snapshot::default() };
+        let deletion =
+            get(&state, layout::key_deletion_marker())?.map_or(0, |pair| pair.mod_revision);
+        let mut snapshot = Snapshot { revision: state.revision(), deletion, ..Snapshot::default() };
         let (mut keys, mut bytes, mut pause) = (0, 0, Duration::ZERO);
         for op in ops {
             if op.verb == Verb::DeleteTree {

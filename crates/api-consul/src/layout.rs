@@ -1,4 +1,4 @@
-//! How Consul's keys and sessions are stored. All keys are below `synod/consul/`.
+//! How Consul's keys, sessions and catalog are stored. All keys are below `synod/consul/`.
 //!
 //! | key | value |
 //! |---|---|
@@ -8,12 +8,19 @@
 //! | `session/ID/ttl` | empty; on a lease if the session has a TTL |
 //! | `meta/held/ID/KEY` | empty: the session has acquired the key, and may still hold it |
 //! | `meta/delay/KEY` | a lock delay in nanoseconds; on a lease that lasts as long |
-//! | `meta/deleted-key`, `meta/deleted-session` | empty; written with each deletion |
+//! | `meta/catalog/NODE/info`, `.../service/ID`, `.../check/ID` | the catalog's records as JSON |
+//! | `meta/node/NODE/version` | the node's name; written with each change to its records |
+//! | `meta/node/NODE/alive` | empty; on the lease that the node's agent renews |
+//! | `meta/deleted-key`, `meta/deleted-session`, `meta/deleted-record` | empty; written with each deletion |
+//!
+//! A full keyspace refuses puts. A deletion of keys or sessions then deletes its marker instead, and
+//! a missing marker means that any revision may have had a deletion.
 
 use crate::error::{Error, Result};
 use bytes::{BufMut, Bytes};
+use synod_kv_coordination::txn::{delete, single_key};
 use synod_kv_coordination::{CONSUL_KEYS, CONSUL_META, CONSUL_SESSIONS, prefix_range};
-use synod_kv_state::{Compare, CompareResult, CompareTarget, KeyRange, KeyValue};
+use synod_kv_state::{Compare, CompareResult, CompareTarget, KeyRange, KeyValue, Op, TxnRequest};
 
 /// The first byte of an entry without a holder.
 const UNLOCKED: u8 = 0;
@@ -26,6 +33,14 @@ const SESSION_ID_BYTES: usize = 36;
 pub const NODE: &str = "node";
 pub const RECORD: &str = "record";
 pub const TTL: &str = "ttl";
+
+/// The last segments of the keys that list a node of the catalog.
+pub const ALIVE: &str = "alive";
+pub const VERSION: &str = "version";
+/// What follows a node's name in the keys of its records.
+pub const CHECK: &str = "check/";
+pub const INFO: &str = "info";
+pub const SERVICE: &str = "service/";
 
 /// One of Consul's keys. It is stored as [`UNLOCKED`] or as [`LOCKED`] and the holder, then the flags
 /// and the lock index in eight big-endian bytes each, then the value.
@@ -121,6 +136,45 @@ pub fn key_deletion_marker() -> String {
 /// Returns the key whose revision is that of the latest deletion of a session.
 pub fn session_deletion_marker() -> String {
     format!("{CONSUL_META}deleted-session")
+}
+
+/// Returns the key whose revision is that of the latest deletion from the catalog.
+pub fn catalog_deletion_marker() -> String {
+    format!("{CONSUL_META}deleted-record")
+}
+
+/// Returns the transaction with a deletion in place of each put of a deletion marker, unless it has
+/// other puts.
+pub fn without_puts(mut txn: TxnRequest) -> Option<TxnRequest> {
+    let markers = [key_deletion_marker(), session_deletion_marker()];
+    for op in &mut txn.success {
+        if let Op::Put(put) = op {
+            let marker = markers.iter().find(|marker| put.key == marker.as_bytes())?;
+            *op = delete(single_key(marker.clone()));
+        }
+    }
+    Some(txn)
+}
+
+/// Makes a node's name a single segment of a key.
+fn escape(name: &str) -> String {
+    name.replace('%', "%25").replace('/', "%2F")
+}
+
+pub fn node_key(node: &str, part: &str) -> String {
+    format!("{CONSUL_META}node/{}/{part}", escape(node))
+}
+
+pub fn all_nodes() -> KeyRange {
+    prefix_range(format!("{CONSUL_META}node/").as_bytes())
+}
+
+pub fn record_key(node: &str, part: &str) -> String {
+    format!("{CONSUL_META}catalog/{}/{part}", escape(node))
+}
+
+pub fn record_range(node: &str) -> KeyRange {
+    prefix_range(record_key(node, "").as_bytes())
 }
 
 /// Formats 128 bits as a UUID.

@@ -1,8 +1,9 @@
-//! Consul's HTTP API for keys, sessions and locks, translated into transactions on reserved keys.
+//! Consul's HTTP API for keys, sessions, locks and services, translated into transactions on
+//! reserved keys. Proxies serve a part of it from their own table (`proxy`).
 //!
-//! A write reads what it depends on, decides in a pure function (`kv`, `session`), and commits a
-//! transaction that fails if any of that has changed. It then starts over. Consul's indexes are
-//! revisions, and `layout` describes the keys.
+//! A write reads what it depends on, decides in a pure function (`kv`, `session`,
+//! `catalog::change`), and commits a transaction that fails if any of that has changed. It then
+//! starts over. Consul's indexes are revisions, and `layout` describes the keys.
 //!
 //! **Invariants**
 //! - A key's holder changes only in a transaction that compares the key's previous state and, for a
@@ -10,17 +11,22 @@
 //! - An answer that writes nothing comes from a state read after a barrier, unless the request asks
 //!   for `stale`.
 //! - A session's record is deleted only together with, or after, the last of its locks.
+//! - A check becomes critical or is removed in the same transaction that kills its sessions.
 //! - What is not built answers 501, never 404, which clients take for an empty result.
 //!
 //! **Must not know**: consensus, the journal, the store, the other APIs.
 
+mod agent;
 mod blocking;
+mod catalog;
 mod error;
 mod kv;
 mod kv_store;
 mod layout;
 mod limits;
 mod metrics;
+mod overview;
+mod proxy;
 mod request;
 mod response;
 mod rights;
@@ -29,5 +35,6 @@ mod session;
 mod session_store;
 
 pub use metrics::METRICS;
+pub use proxy::{ProxyApi, Registrar, RegistrarFuture, Registration, ServiceTable};
 pub use request::token;
 pub use server::{ConsulApi, required_access};

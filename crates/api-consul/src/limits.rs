@@ -16,6 +16,8 @@ pub const READ_KEYS_MAX: usize = 100_000;
 pub const READ_BYTES_MAX: usize = 64 << 20;
 /// The sessions of a cluster.
 pub const SESSIONS_MAX: usize = 10_000;
+/// The sessions of one user other than root.
+pub const USER_SESSIONS_MAX: usize = 2_500;
 /// The body of a request that creates a session.
 pub const SESSION_BYTES_MAX: usize = 2 << 10;
 /// The blocking queries that wait on one node.
@@ -30,3 +32,23 @@ pub const TTL_MAX: Duration = Duration::from_secs(24 * 3_600);
 pub const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 /// The time for which a write starts over because others changed its keys first.
 pub const CONFLICT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The body of a request that changes the catalog.
+pub const CATALOG_BODY_BYTES_MAX: usize = 256 << 10;
+/// The stored definition of a node, a service or a check. A full node stays below [`READ_BYTES_MAX`].
+pub const RECORD_BYTES_MAX: usize = 16 << 10;
+/// The output of a check, as in Consul. More is cut off.
+pub const OUTPUT_BYTES_MAX: usize = 4 << 10;
+/// The nodes of the catalog.
+pub const NODES_MAX: usize = 5_000;
+/// The name of a node.
+pub const NODE_NAME_BYTES_MAX: usize = 256;
+/// The services of one node.
+pub const NODE_SERVICES_MAX: usize = 1_000;
+/// The checks of one node.
+pub const NODE_CHECKS_MAX: usize = 2_000;
+/// The shortest interval of an HTTP or TCP check, as in Consul. A shorter one is raised.
+pub const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// The shortest `DeregisterCriticalServiceAfter`, as in Consul. A shorter one is raised.
+pub const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
+/// A filter expression.
+pub const FILTER_BYTES_MAX: usize = 4 << 10;

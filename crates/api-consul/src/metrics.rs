@@ -1,5 +1,6 @@
 //! Metrics of the Consul API.
 
+use crate::catalog::{NODE_CHECK, Node, SERVER_SERVICE, Status};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use synod_metrics::{Counter, Family, Gauge, MetricsPage, counter, gauge};
@@ -17,6 +18,9 @@ pub const METRICS: &[Family] = &[
         "synod_consul_sessions_expired_total",
         "Sessions that this node removed because their TTL ran out or their node failed.",
     ),
+    gauge("synod_consul_agent_services", "Services that are registered on this node."),
+    gauge("synod_consul_agent_checks", "Checks that are registered on this node, by status."),
+    counter("synod_consul_probes_total", "Runs of HTTP and TCP checks on this node."),
 ];
 
 /// See [`METRICS`].
@@ -26,6 +30,7 @@ pub struct Metrics {
     pub wakeups: Counter,
     pub conflicts: Counter,
     pub sessions_expired: Counter,
+    pub probes: Counter,
     requests: Mutex<BTreeMap<(&'static str, u16), u64>>,
 }
 
@@ -35,7 +40,8 @@ impl Metrics {
         *requests.entry((operation, status)).or_default() += 1;
     }
 
-    pub fn write_to(&self, page: &mut MetricsPage) {
+    /// Writes the metrics, given this node's entry in the catalog.
+    pub fn write_to(&self, page: &mut MetricsPage, node: &Node) {
         page.describe(METRICS);
         let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let requests = requests.into_iter().map(|((operation, status), count)| {
@@ -46,5 +52,14 @@ impl Metrics {
         page.scalar("synod_consul_wakeups_total", self.wakeups.get());
         page.scalar("synod_consul_conflicts_total", self.conflicts.get());
         page.scalar("synod_consul_sessions_expired_total", self.sessions_expired.get());
+        let services = node.services.keys().filter(|id| *id != SERVER_SERVICE).count();
+        page.scalar("synod_consul_agent_services", services);
+        let checks = Status::ALL.map(|status| {
+            let all =
+                node.checks.values().filter(|one| one.id != NODE_CHECK && one.status == status);
+            (format!("status=\"{}\"", status.name()), all.count())
+        });
+        page.samples("synod_consul_agent_checks", checks);
+        page.scalar("synod_consul_probes_total", self.probes.get());
     }
 }

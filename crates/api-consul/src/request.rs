@@ -1,9 +1,13 @@
 //! Parses requests into calls.
 
+use crate::catalog::definition::check_scope;
+use crate::catalog::query::Query;
+use crate::catalog::route::{Write, parse_read, parse_write};
 use crate::error::{Error, Result};
 use crate::kv::{KvOp, Verb};
 use crate::limits::{
-    KEY_BYTES_MAX, SESSION_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX, WAIT_MAX,
+    CATALOG_BODY_BYTES_MAX, KEY_BYTES_MAX, SESSION_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX,
+    VALUE_BYTES_MAX, WAIT_MAX,
 };
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -11,12 +15,11 @@ use bytes::Bytes;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Uri};
 use serde_json::Value;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The name of the only datacenter, which is Consul's default.
 pub const DATACENTER: &str = "dc1";
-const DEFAULT_WAIT: Duration = Duration::from_secs(300);
+pub const DEFAULT_WAIT: Duration = Duration::from_secs(300);
 /// How much of an unknown path is reported and logged.
 const ENDPOINT_CHARS_MAX: usize = 64;
 
@@ -64,6 +67,8 @@ pub enum Call {
     Leader,
     Peers,
     AgentSelf,
+    ReadCatalog(Query, ReadOptions),
+    WriteCatalog(Write),
 }
 
 impl Call {
@@ -83,6 +88,8 @@ impl Call {
             Call::Leader => "status/leader",
             Call::Peers => "status/peers",
             Call::AgentSelf => "agent/self",
+            Call::ReadCatalog(query, _) => query.view.name(),
+            Call::WriteCatalog(write) => write.name(),
         }
     }
 
@@ -90,30 +97,43 @@ impl Call {
         match self {
             Call::Write(_) => VALUE_BYTES_MAX,
             Call::Txn(_) => TXN_BYTES_MAX,
+            Call::WriteCatalog(_) => CATALOG_BODY_BYTES_MAX,
             _ => SESSION_BYTES_MAX,
         }
     }
 }
 
 /// A query string. Consul treats a flag as set whatever its value.
-struct Params(BTreeMap<String, String>);
+pub struct Params(Vec<(String, String)>);
 
 impl Params {
-    fn of(uri: &Uri) -> Params {
+    pub fn of(uri: &Uri) -> Params {
         let query = uri.query().unwrap_or_default();
         Params(form_urlencoded::parse(query.as_bytes()).into_owned().collect())
     }
 
+    /// Returns all values of a parameter.
+    pub fn all(&self, name: &'static str) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
+    }
+
     fn has(&self, name: &str) -> bool {
-        self.0.contains_key(name)
+        self.0.iter().any(|(key, _)| key == name)
     }
 
-    fn text(&self, name: &str) -> &str {
-        self.0.get(name).map_or("", String::as_str)
+    /// Returns whether one of the few flags that take a value is on.
+    pub fn is_true(&self, name: &'static str) -> bool {
+        let is_off =
+            |value: &str| ["false", "f", "0"].contains(&value.to_ascii_lowercase().as_str());
+        self.all(name).next().is_some_and(|value| !is_off(value))
     }
 
-    fn number(&self, name: &str) -> Result<u64> {
-        let Some(text) = self.0.get(name) else { return Ok(0) };
+    pub fn text(&self, name: &'static str) -> &str {
+        self.all(name).next().unwrap_or_default()
+    }
+
+    pub fn number(&self, name: &'static str) -> Result<u64> {
+        let Some(text) = self.all(name).next() else { return Ok(0) };
         text.parse().map_err(|_| Error::BadRequest(format!("Invalid {name}")))
     }
 
@@ -130,7 +150,7 @@ impl Params {
             ("dc", DATACENTER, "datacenters other than dc1"),
             ("ns", "default", "namespaces"),
             ("partition", "default", "admin partitions"),
-            ("filter", "", "filter expressions"),
+            ("peer", "", "cluster peering"),
         ] {
             if !["", only].contains(&self.text(name)) {
                 return Err(Error::NotBuilt(feature.into()));
@@ -173,6 +193,11 @@ pub fn parse_call(method: &str, uri: &Uri) -> Result<Call> {
         .map_err(|_| Error::BadRequest("the path is not UTF-8".into()))?;
     let params = Params::of(uri);
     params.check_scope()?;
+    let takes_filter =
+        ["/v1/catalog/", "/v1/health/", "/v1/agent/"].iter().any(|api| path.starts_with(api));
+    if !takes_filter && !params.text("filter").is_empty() {
+        return Err(Error::NotBuilt("filter expressions on keys and sessions".into()));
+    }
     if let Some(key) = path.strip_prefix("/v1/kv/") {
         return parse_kv_call(method, key, &params);
     }
@@ -193,12 +218,12 @@ pub fn parse_call(method: &str, uri: &Uri) -> Result<Call> {
         ["v1", "status", "leader"] => ("GET", Call::Leader),
         ["v1", "status", "peers"] => ("GET", Call::Peers),
         ["v1", "agent", "self"] => ("GET", Call::AgentSelf),
-        ["v1", "catalog" | "health", ..]
-        | ["v1", "agent", "service" | "services" | "check", ..] => {
-            let what = "Consul's catalog on this port; `synod proxy --pages` serves a part of it";
-            return Err(Error::NotBuilt(what.into()));
-        }
         _ => {
+            if let ["v1", below @ ..] = &segments[..]
+                && let Some(call) = parse_catalog_call(method, below, &params)?
+            {
+                return Ok(call);
+            }
             // Later segments can be secrets, such as the IDs of tokens.
             let endpoint = segments[..segments.len().min(3)].join("/");
             let endpoint: String = endpoint.escape_debug().take(ENDPOINT_CHARS_MAX).collect();
@@ -206,6 +231,16 @@ pub fn parse_call(method: &str, uri: &Uri) -> Result<Call> {
         }
     };
     if method == allowed { Ok(call) } else { Err(Error::Method(method.into())) }
+}
+
+fn parse_catalog_call(method: &str, segments: &[&str], params: &Params) -> Result<Option<Call>> {
+    match (method, parse_read(segments, params), parse_write(segments, params)) {
+        (_, Ok(None), Ok(None)) => Ok(None),
+        ("GET", Ok(Some(query)), _) => Ok(Some(Call::ReadCatalog(query, params.read_options()?))),
+        ("PUT", _, Ok(Some(write))) => Ok(Some(Call::WriteCatalog(write))),
+        ("GET", Err(why), _) | ("PUT", _, Err(why)) => Err(why),
+        _ => Err(Error::Method(method.into())),
+    }
 }
 
 fn parse_kv_call(method: &str, key: &str, params: &Params) -> Result<Call> {
@@ -270,11 +305,7 @@ fn parse_txn_op(item: &Value) -> Result<KvOp> {
     let Some(json) = field(item, "KV").filter(|json| json.is_object()) else {
         return Err(Error::NotBuilt("operations other than KV in transactions".into()));
     };
-    for scope in ["Namespace", "Partition"] {
-        if !["", "default"].contains(&text_field(json, scope)?) {
-            return Err(Error::NotBuilt("namespaces and admin partitions".into()));
-        }
-    }
+    check_scope(json)?;
     let (index, session) = (number_field(json, "Index")?, text_field(json, "Session")?);
     let verb = match text_field(json, "Verb")? {
         "set" => Verb::Set,
@@ -307,14 +338,17 @@ pub fn parse_json(body: &[u8]) -> Result<Value> {
         .map_err(|why| Error::BadRequest(format!("Request decode failed: {why}")))
 }
 
-fn invalid_field(name: &str) -> Error {
+pub fn invalid_field(name: &str) -> Error {
     Error::BadRequest(format!("Request decode failed: invalid {name}"))
 }
 
-/// Returns an object's field, ignoring the case of its name as Go does.
+/// Returns an object's field. Like Consul, it ignores case and underscores.
 pub fn field<'a>(json: &'a Value, name: &str) -> Option<&'a Value> {
-    let mut fields = json.as_object()?.iter();
-    fields.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+    let is_named = |key: &str| {
+        let letters = key.bytes().filter(|c| *c != b'_').map(|c| c.to_ascii_lowercase());
+        letters.eq(name.bytes().map(|c| c.to_ascii_lowercase()))
+    };
+    json.as_object()?.iter().find(|(key, _)| is_named(key)).map(|(_, value)| value)
 }
 
 /// Returns a string field. One that is missing or `null` is empty.
@@ -325,7 +359,7 @@ pub fn text_field<'a>(json: &'a Value, name: &str) -> Result<&'a str> {
     }
 }
 
-fn number_field(json: &Value, name: &str) -> Result<u64> {
+pub fn number_field(json: &Value, name: &str) -> Result<u64> {
     match field(json, name) {
         None | Some(Value::Null) => Ok(0),
         Some(value) => value.as_u64().ok_or_else(|| invalid_field(name)),
@@ -407,7 +441,11 @@ mod tests {
             ("POST", "/v1/kv/a", 405),
             ("GET", "/v1/session/create", 405),
             ("GET", "/v1/kv/a?dc=other", 501),
-            ("GET", "/v1/catalog/services", 501),
+            ("GET", "/v1/kv/a?filter=x", 501),
+            ("GET", "/v1/catalog/connect/web", 501),
+            ("PUT", "/v1/catalog/services", 405),
+            ("GET", "/v1/health/service/", 400),
+            ("PUT", "/v1/agent/maintenance", 400),
             ("GET", "/", 501),
         ] {
             assert_eq!(call(method, uri).map_err(|e| e.status().as_u16()), Err(status), "{uri}");

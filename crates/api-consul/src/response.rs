@@ -1,10 +1,11 @@
 //! Renders answers in Consul's formats.
 
+use crate::catalog::NODE_CHECK;
 use crate::error::{Error, Result};
 use crate::kv::{Failure, TxnOutcome, fold_keys};
 use crate::layout::{Entry, key_name};
 use crate::request::View;
-use crate::session::{NODE_CHECK, Session};
+use crate::session::Session;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use http::header::{CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
@@ -89,7 +90,13 @@ pub fn txn_outcome(outcome: &TxnOutcome) -> Response {
 
 pub fn sessions(sessions: &[Session]) -> Response {
     let render = |Session { id, record, index, .. }: &Session| {
-        let checks: &[&str] = if record.checks_node { &[NODE_CHECK] } else { &[] };
+        let leased = record.checks_node.then_some(NODE_CHECK);
+        let checks: Value =
+            leased.into_iter().chain(record.node_checks.iter().map(String::as_str)).collect();
+        let service_checks =
+            record.service_checks.iter().map(|id| json!({"ID": id, "Namespace": ""}));
+        let service_checks =
+            (!record.service_checks.is_empty()).then(|| service_checks.collect::<Value>());
         json!({
             "ID": id,
             "Name": record.name,
@@ -98,7 +105,7 @@ pub fn sessions(sessions: &[Session]) -> Response {
             "Behavior": record.behavior,
             "TTL": record.ttl,
             "NodeChecks": checks,
-            "ServiceChecks": null,
+            "ServiceChecks": service_checks,
             "CreateIndex": index,
             "ModifyIndex": index,
         })

@@ -1,5 +1,6 @@
 //! What a call requires of its caller. The common authorizer decides, and audits refusals.
 
+use crate::catalog::change::Right;
 use crate::kv::KvOp;
 use crate::layout::{entry_key, entry_range};
 use crate::session::SessionRecord;
@@ -7,12 +8,14 @@ use std::net::IpAddr;
 use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{
     AuthAction, Principal, RequiredAccess, ResourcePolicy, UserDeletion, check_access,
+    keys_of_service,
 };
 use synod_kv_services::Result;
 use synod_kv_services::access::authorize_caller;
 use synod_kv_state::{AuthStore, KeyPermission, KeyRange};
 
 /// The caller of one request.
+#[derive(Clone)]
 pub struct Client {
     pub principal: Principal,
     pub address: IpAddr,
@@ -64,8 +67,36 @@ impl Client {
 
     /// Like [`Client::permit_session`], for filtering a list. It audits nothing.
     pub fn sees_session(&self, users: &AuthStore, record: &SessionRecord) -> bool {
-        let action = session_action(users, record);
+        self.may(users, session_action(users, record))
+    }
+
+    fn may(&self, users: &AuthStore, action: AuthAction<'_>) -> bool {
         check_access(users, &self.principal, action, ResourcePolicy::Abstains).is_ok()
+    }
+
+    pub fn is_root(&self, users: &AuthStore) -> bool {
+        self.may(users, AuthAction::Call(RequiredAccess::Root))
+    }
+
+    pub fn permit_user(&self, users: &AuthStore) -> Result<()> {
+        self.permit(users, AuthAction::Call(RequiredAccess::User))
+    }
+
+    /// Checks the rights of a change to the catalog. They are those of Synod's own services.
+    pub fn permit_rights(&self, users: &AuthStore, rights: &[Right]) -> Result<()> {
+        self.permit_user(users)?;
+        rights.iter().try_for_each(|right| match right {
+            Right::Root => self.permit(users, AuthAction::Call(RequiredAccess::Root)),
+            Right::Service(name) => {
+                self.permit(users, AuthAction::Keys(&keys_of_service(name), KeyPermission::Write))
+            }
+        })
+    }
+
+    /// Returns whether a list may show the service. It audits nothing.
+    pub fn sees_service(&self, users: &AuthStore, name: &str) -> bool {
+        !users.enabled
+            || self.may(users, AuthAction::Keys(&keys_of_service(name), KeyPermission::Read))
     }
 
     /// Returns the name and number of the user, if there is one.

@@ -1,11 +1,17 @@
 //! Serves calls over HTTP.
 
+use crate::agent::{Agent, peer_address};
 use crate::blocking::Query;
+use crate::catalog::filter::Filter;
+use crate::catalog::query::{self, AgentView, Reader, View as CatalogView};
+use crate::catalog::store::CatalogCache;
+use crate::catalog::{Catalog, Node};
 use crate::error::{Error, Result};
 use crate::kv::KvOp;
 use crate::kv_store::{Store, size};
 use crate::layout;
 use crate::metrics::Metrics;
+use crate::overview::overview;
 use crate::request::{self, Call, DATACENTER, ReadOptions, SessionFilter, View};
 use crate::response::{self, Response, ok};
 use crate::rights::{Client, stored_range};
@@ -17,16 +23,17 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use synod_http::{
-    Api, BadCredentials, BodyError, Caller, IdleTime, Principal, Rejection, Request,
-    RequiredAccess, ResponseFuture, ServerStats, drain_body, read_body,
+    Api, BadCredentials, Body, BodyError, Caller, IdleTime, Principal, Rejection, Request,
+    RequiredAccess, ResponseFuture, ServerStats, drain_body, read_body, respond,
 };
+use synod_kv_coordination::keys_of_service;
 use synod_kv_services::access::{run_as, spawn_as_member};
 use synod_kv_services::{ErrorCode, Keyspace};
-use synod_kv_state::MemberInfo;
 use synod_metrics::MetricsPage;
 
-/// The release of Consul with which the answers are compared.
-const CONSUL_VERSION: &str = "1.7.3";
+/// The release of Consul that the agent reports. Nomad refuses older ones, and clients expect
+/// features of newer ones that Synod lacks.
+const CONSUL_VERSION: &str = "1.8.0";
 /// The different missing features that are logged.
 const LOGGED_FEATURES_MAX: usize = 100;
 
@@ -35,8 +42,7 @@ const LOGGED_FEATURES_MAX: usize = 100;
 pub struct ConsulApi(Arc<Inner>);
 
 struct Inner {
-    store: Store,
-    node: String,
+    agent: Arc<Agent>,
     connections: Arc<ServerStats>,
     logged_features: Mutex<BTreeSet<String>>,
 }
@@ -50,20 +56,36 @@ pub fn required_access(request: &Request) -> RequiredAccess {
 }
 
 impl ConsulApi {
-    /// Creates the API of the node with this name, and spawns the background work for sessions.
-    /// Blocking queries return when `connections` begin to drain.
-    pub fn start(keyspace: Keyspace, node: String, connections: Arc<ServerStats>) -> ConsulApi {
-        let store = Store { keyspace, metrics: Metrics::default() };
-        let inner = Arc::new(Inner { store, node, connections, logged_features: Mutex::default() });
-        let (reaper, renewer) = (inner.clone(), inner.clone());
+    /// Creates the API of the node with this name. Blocking queries return when `connections` begin
+    /// to drain.
+    pub fn new(keyspace: Keyspace, node: String, connections: Arc<ServerStats>) -> ConsulApi {
+        let store =
+            Store { keyspace, metrics: Metrics::default(), catalog: CatalogCache::default() };
+        let agent = Arc::new(Agent::new(store, node));
+        ConsulApi(Arc::new(Inner { agent, connections, logged_features: Mutex::default() }))
+    }
+
+    /// Spawns the background work for sessions and checks. A node that serves the API must call this.
+    pub fn start(&self) {
+        let (reaper, renewer) = (self.0.agent.clone(), self.0.agent.clone());
         spawn_as_member(async move { reaper.store.reap_sessions().await });
         spawn_as_member(async move { renewer.store.renew_node_leases().await });
-        ConsulApi(inner)
+        spawn_as_member(self.0.agent.clone().run());
     }
 
     /// Writes the API's metrics.
     pub fn write_metrics(&self, page: &mut MetricsPage) {
-        self.0.store.metrics.write_to(page);
+        let (store, unregistered) = (self.0.store(), Node::default());
+        let catalog = store.catalog.current();
+        store.metrics.write_to(page, catalog.node(&self.0.agent.name).unwrap_or(&unregistered));
+    }
+
+    /// Serves the console's summary of the catalog to a caller who may read all services.
+    pub async fn overview(self, caller: Caller) -> http::Response<Body> {
+        let method = "/synod/consul".to_owned();
+        let client = Client { principal: caller.identity, address: caller.address.ip(), method };
+        let result = run_as(Principal::Member, self.0.overview(&client)).await;
+        result.unwrap_or_else(|why| response::text(why.status(), why.to_string()))
     }
 }
 
@@ -82,18 +104,23 @@ impl Api for ConsulApi {
         if has_token && why.0 != ErrorCode::PermissionDenied {
             response.extensions_mut().insert(BadCredentials);
         }
-        self.0.store.metrics.record_request("other", response.status().as_u16());
+        self.0.store().metrics.record_request("other", response.status().as_u16());
         response
     }
 }
 
-/// Returns a member's peer address as `HOST:PORT`.
-fn peer_address(member: &MemberInfo) -> &str {
-    let url = member.peer_urls.first().map_or("", String::as_str);
-    url.split_once("://").map_or(url, |(_, address)| address).trim_end_matches('/')
-}
-
 impl Inner {
+    fn store(&self) -> &Store {
+        &self.agent.store
+    }
+
+    async fn overview(&self, client: &Client) -> Result<Response> {
+        let keyspace = &self.store().keyspace;
+        client.permit_read(&keyspace.users(), &keys_of_service(""))?;
+        let catalog = self.store().load_catalog().await?;
+        Ok(keyspace.run_sized((catalog.size(), 0), move || ok(&overview(&catalog))).await?)
+    }
+
     async fn serve(&self, request: Request, caller: Caller) -> Response {
         let call = request::parse_call(request.method().as_str(), request.uri());
         let name = call.as_ref().map_or("other", Call::name);
@@ -110,7 +137,7 @@ impl Inner {
             }
             response::text(why.status(), why.to_string())
         });
-        self.store.metrics.record_request(name, response.status().as_u16());
+        self.store().metrics.record_request(name, response.status().as_u16());
         response
     }
 
@@ -136,7 +163,7 @@ impl Inner {
     }
 
     async fn run(&self, client: &Client, call: Call, body: Bytes) -> Result<Response> {
-        let store = &self.store;
+        let store = self.store();
         match call {
             Call::Read(key, view, options) => self.read_keys(client, key, view, options).await,
             Call::Write(op) => {
@@ -153,8 +180,12 @@ impl Inner {
                 Ok(self.with_meta(response, store.state().revision() as u64, Duration::ZERO))
             }
             Call::CreateSession => {
-                let record = SessionRecord::parse(&body, &self.node)?;
-                let id = store.create_session(client, record).await?;
+                let record = SessionRecord::parse(&body, &self.agent.name)?;
+                let in_catalog = record.node != self.agent.name || record.checks().count() > 0;
+                if in_catalog {
+                    self.agent.activate().await;
+                }
+                let id = store.create_session(client, record, in_catalog).await?;
                 Ok(ok(&json!({"ID": id})))
             }
             Call::RenewSession(id) => {
@@ -178,7 +209,51 @@ impl Inner {
                 Ok(ok(&state.members().values().map(peer_address).collect::<Value>()))
             }
             Call::AgentSelf => Ok(ok(&self.describe_agent())),
+            Call::ReadCatalog(query, options) => self.read_catalog(client, query, options).await,
+            Call::WriteCatalog(write) => {
+                let change = write.with_body(&body)?;
+                self.agent.apply(client, &change).await?;
+                // The catalog's endpoints answer `true`, and the agent's nothing.
+                let is_catalog = change.node().is_some();
+                Ok(if is_catalog { ok(&json!(true)) } else { Response::new(Body::empty()) })
+            }
         }
+    }
+
+    async fn read_catalog(
+        &self,
+        client: &Client,
+        query: query::Query,
+        mut options: ReadOptions,
+    ) -> Result<Response> {
+        let filter = Filter::parse(&query.filter)?;
+        let has_hash = matches!(query.view, CatalogView::Agent(AgentView::Service(_)));
+        let hash = if has_hash { query.hash.clone() } else { String::new() };
+        if matches!(query.view, CatalogView::Agent(_) | CatalogView::Datacenters) {
+            // An agent answers these by itself, and at once.
+            (options.is_stale, options.index) = (true, 0);
+        }
+        if query.view != CatalogView::Datacenters {
+            self.agent.activate().await;
+        }
+        let content_type =
+            if query.as_text { "text/plain; charset=utf-8" } else { "application/json" };
+        let (agent, client) = (self.agent.clone(), client.clone());
+        let answer = Arc::new(move |catalog: &Catalog| -> Result<query::Answer> {
+            // Rights may change while the query waits.
+            let users = agent.store.keyspace.users();
+            client.permit_user(&users)?;
+            let may_read = |service: &str| client.sees_service(&users, service);
+            let reader = Reader { datacenter: DATACENTER, agent: &agent.name, may_read: &may_read };
+            query::answer(catalog, &query, &filter, &reader)
+        });
+        let (answer, waited) =
+            self.store().query_catalog((options, hash.as_str()), &self.connections, answer).await?;
+        let mut response = respond(answer.status, content_type, answer.body);
+        if has_hash && let Ok(hash) = HeaderValue::try_from(answer.hash) {
+            response.headers_mut().insert("x-consul-contenthash", hash);
+        }
+        Ok(self.with_meta(response, answer.index, waited))
     }
 
     async fn read_keys(
@@ -188,7 +263,7 @@ impl Inner {
         view: View,
         options: ReadOptions,
     ) -> Result<Response> {
-        let keyspace = &self.store.keyspace;
+        let keyspace = &self.store().keyspace;
         let query = Query {
             range: stored_range(&key, matches!(view, View::Tree | View::Keys(_))),
             keys_only: matches!(view, View::Keys(_)),
@@ -196,7 +271,7 @@ impl Inner {
             options,
         };
         client.permit_read(&keyspace.users(), &query.range)?;
-        let listing = self.store.query(&query, &self.connections).await?;
+        let listing = self.store().query(&query, &self.connections).await?;
         // The right may have been revoked in the meantime.
         client.permit_read(&keyspace.users(), &query.range)?;
         let pairs = listing.pairs;
@@ -219,8 +294,9 @@ impl Inner {
         };
         let deletion_marker = layout::session_deletion_marker();
         let query = Query { range, keys_only: false, deletion_marker, options };
-        let listing = self.store.query(&query, &self.connections).await?;
-        let (users, mut sessions) = (self.store.keyspace.users(), session::decode(&listing.pairs)?);
+        let listing = self.store().query(&query, &self.connections).await?;
+        let (users, mut sessions) =
+            (self.store().keyspace.users(), session::decode(&listing.pairs)?);
         sessions.retain(|session| session.is_alive && client.sees_session(&users, &session.record));
         if let SessionFilter::Node(node) = &filter {
             sessions.retain(|session| session.record.node == *node);
@@ -230,7 +306,7 @@ impl Inner {
 
     /// Adds the headers of a read, all of which Consul's Go client parses.
     fn with_meta(&self, mut response: Response, index: u64, waited: Duration) -> Response {
-        let has_leader = self.store.keyspace.handle().leader().is_some();
+        let has_leader = self.store().keyspace.handle().leader().is_some();
         let known_leader = if has_leader { "true" } else { "false" };
         let headers = response.headers_mut();
         headers.insert("x-consul-index", HeaderValue::from(index));
@@ -241,23 +317,24 @@ impl Inner {
     }
 
     fn describe_agent(&self) -> Value {
-        let (state, id) = (self.store.state(), self.store.keyspace.handle().id());
-        let address = state.members().get(&id).map_or("", peer_address);
-        let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
+        let ((info, port), name) = (self.agent.describe(), &self.agent.name);
         json!({
             "Config": {
                 "Datacenter": DATACENTER,
-                "NodeName": self.node,
-                "NodeID": layout::uuid(u128::from(id.0)),
+                "NodeName": name,
+                "NodeID": info.id,
+                "Revision": "synod",
                 "Server": true,
                 "Version": CONSUL_VERSION,
             },
             "Member": {
-                "Name": self.node,
-                "Addr": host.trim_start_matches('[').trim_end_matches(']'),
-                "Port": port.parse::<u16>().unwrap_or(0),
+                "Name": name,
+                "Addr": info.address,
+                "Port": port,
                 "Status": 1,
+                "Tags": {"dc": DATACENTER, "id": info.id, "role": "consul", "segment": ""},
             },
+            "DebugConfig": {"ConnectEnabled": false, "GRPCPort": -1},
             "Meta": {"synod-version": env!("CARGO_PKG_VERSION")},
         })
     }

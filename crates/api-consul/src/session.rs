@@ -1,9 +1,11 @@
 //! Sessions: their settings, their stored state, and the transactions that begin and end them.
 
+use crate::catalog::definition::list;
+use crate::catalog::{NODE_CHECK, Node, Status};
 use crate::error::{Error, Result};
 use crate::layout::{self, Entry, NODE, RECORD, TTL, entry_key, held_key, session_key};
 use crate::limits::{LOCK_DELAY_MAX, TTL_MAX, TTL_MIN};
-use crate::request::{field, parse_duration, parse_json, text_field};
+use crate::request::{field, invalid_field, parse_duration, parse_json, text_field};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::time::Duration;
@@ -11,8 +13,6 @@ use synod_kv_coordination::CONSUL_SESSIONS;
 use synod_kv_coordination::txn::{change_if, delete, key_exists, put, single_key, written_at};
 use synod_kv_state::{KeyValue, TxnRequest};
 
-/// The check that ends a session when its node fails.
-pub const NODE_CHECK: &str = "serfHealth";
 const DEFAULT_LOCK_DELAY: Duration = Duration::from_secs(15);
 /// Consul reads a smaller number as seconds, and any other as nanoseconds.
 const LOCK_DELAY_SECONDS_BELOW: u64 = 1_000;
@@ -34,8 +34,14 @@ pub struct SessionRecord {
     pub behavior: Behavior,
     /// The TTL as the client wrote it, or empty.
     pub ttl: String,
-    /// Whether the session has [`NODE_CHECK`].
+    /// Whether the session has the [`NODE_CHECK`] of the node that created it, as a lease.
     pub checks_node: bool,
+    /// The other IDs in `Checks` and `NodeChecks`, which name checks in the catalog.
+    #[serde(default)]
+    pub node_checks: Vec<String>,
+    /// The IDs in `ServiceChecks`.
+    #[serde(default)]
+    pub service_checks: Vec<String>,
     /// The name and number of the user who created it, if users were enabled.
     pub owner: Option<(String, u64)>,
 }
@@ -47,9 +53,11 @@ impl SessionRecord {
         if !json.is_null() && !json.is_object() {
             return Err(Error::BadRequest("Request decode failed: expected an object".into()));
         }
-        if !["", node].contains(&text_field(&json, "Node")?) {
-            return Err(Error::NotBuilt("sessions for another node than the one asked".into()));
-        }
+        let named =
+            Some(text_field(&json, "Node")?).filter(|name| !name.is_empty()).unwrap_or(node);
+        let (mut node_checks, service_checks) = parse_checks(&json)?;
+        let checks_node = named == node && node_checks.iter().any(|id| id == NODE_CHECK);
+        node_checks.retain(|id| !checks_node || id != NODE_CHECK);
         let behavior = match text_field(&json, "Behavior")? {
             "" | "release" => Behavior::Release,
             "delete" => Behavior::Delete,
@@ -60,11 +68,13 @@ impl SessionRecord {
         };
         let record = SessionRecord {
             name: text_field(&json, "Name")?.to_owned(),
-            node: node.to_owned(),
+            node: named.to_owned(),
             lock_delay_ns: parse_lock_delay(&json)?.as_nanos().try_into().unwrap_or(u64::MAX),
             behavior,
             ttl: text_field(&json, "TTL")?.to_owned(),
-            checks_node: parse_checks(&json)?,
+            checks_node,
+            node_checks,
+            service_checks,
             owner: None,
         };
         record.lifetime()?;
@@ -90,6 +100,26 @@ impl SessionRecord {
         }
     }
 
+    /// Returns the IDs of the catalog's checks that end the session.
+    pub fn checks(&self) -> impl Iterator<Item = &str> {
+        self.node_checks.iter().chain(&self.service_checks).map(String::as_str)
+    }
+
+    /// Refuses the session unless its node and its checks exist, and no check is critical.
+    pub fn check_node(&self, node: Option<&Node>) -> Result<()> {
+        let node = node.ok_or_else(|| Error::Rejected("Missing node registration".into()))?;
+        self.checks().try_for_each(|id| {
+            let name = id.escape_debug();
+            match node.checks.get(id).map(|check| check.status) {
+                None => Err(Error::Rejected(format!("Missing check '{name}' registration"))),
+                Some(Status::Critical) => {
+                    Err(Error::Rejected(format!("Check '{name}' is in critical state")))
+                }
+                Some(_) => Ok(()),
+            }
+        })
+    }
+
     /// Returns the lock delay that applies.
     pub fn lock_delay(&self) -> Duration {
         Duration::from_nanos(self.lock_delay_ns).min(LOCK_DELAY_MAX)
@@ -108,25 +138,18 @@ fn parse_lock_delay(json: &Value) -> Result<Duration> {
     delay.ok_or_else(|| Error::BadRequest("Request decode failed: invalid LockDelay".into()))
 }
 
-/// Returns whether the session has [`NODE_CHECK`]. Refuses other checks, which nothing would run.
-fn parse_checks(json: &Value) -> Result<bool> {
-    let (mut is_default, mut is_listed) = (true, false);
-    for name in ["Checks", "NodeChecks", "ServiceChecks"] {
-        let checks = match field(json, name) {
-            None => continue,
-            Some(Value::Null) => &[][..],
-            Some(Value::Array(checks)) => checks.as_slice(),
-            Some(_) => {
-                return Err(Error::BadRequest(format!("Request decode failed: invalid {name}")));
-            }
-        };
-        if checks.iter().any(|check| check.as_str() != Some(NODE_CHECK)) {
-            return Err(Error::NotBuilt(format!("session checks other than {NODE_CHECK}")));
-        }
-        is_default &= name == "ServiceChecks";
-        is_listed |= !checks.is_empty();
+/// Returns the IDs of the session's node checks and those of its service checks.
+fn parse_checks(json: &Value) -> Result<(Vec<String>, Vec<String>)> {
+    let mut node_checks = Vec::new();
+    if field(json, "Checks").is_none() && field(json, "NodeChecks").is_none() {
+        node_checks.push(NODE_CHECK.to_owned());
     }
-    Ok(is_default || is_listed)
+    for id in list(json, "Checks")?.iter().chain(list(json, "NodeChecks")?) {
+        node_checks.push(id.as_str().ok_or_else(|| invalid_field("Checks"))?.to_owned());
+    }
+    let ids =
+        list(json, "ServiceChecks")?.iter().map(|one| text_field(one, "ID").map(str::to_owned));
+    Ok((node_checks, ids.collect::<Result<_>>()?))
 }
 
 /// A stored session.
@@ -298,9 +321,7 @@ mod tests {
     #[test]
     fn settings_that_would_not_be_obeyed_are_refused() {
         for (body, status) in [
-            (r#"{"Checks": ["serfHealth", "web"]}"#, 501),
-            (r#"{"ServiceChecks": [{"ID": "web"}]}"#, 501),
-            (r#"{"Node": "n2"}"#, 501),
+            (r#"{"Checks": [1]}"#, 400),
             (r#"{"TTL": "5s"}"#, 500),
             (r#"{"TTL": "25h"}"#, 500),
             (r#"{"Behavior": "keep"}"#, 500),
@@ -310,6 +331,17 @@ mod tests {
         ] {
             assert_eq!(parse(body).map_err(|why| why.status().as_u16()), Err(status), "{body}");
         }
+    }
+
+    #[test]
+    fn only_the_own_nodes_check_is_a_lease() {
+        let own = record(r#"{"Checks": ["serfHealth", "disk"], "ServiceChecks": [{"ID": "web"}]}"#);
+        assert!(own.checks_node && own.checks().eq(["disk", "web"]));
+        let other = record(r#"{"Node": "n2"}"#);
+        assert!(!other.checks_node && other.checks().eq([NODE_CHECK]));
+        assert!(
+            other.check_node(None).is_err() && other.check_node(Some(&Node::default())).is_err()
+        );
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! Creates, renews and ends sessions, and runs the background work that they need.
 
 use crate::error::{Error, Result};
-use crate::kv_store::{State, Store, get};
+use crate::kv_store::{State, Store, get, size};
 use crate::layout::{self, Entry};
-use crate::limits::SESSIONS_MAX;
+use crate::limits::{SESSIONS_MAX, USER_SESSIONS_MAX};
 use crate::rights::Client;
 use crate::session::{self, HeldKeys, Session, SessionRecord};
 use std::time::{Duration, Instant};
@@ -66,13 +66,44 @@ impl Store {
         Ok(lease::grant(&self.keyspace, 0, lifetime.as_secs_f64().ceil() as i64).await?.id)
     }
 
-    /// Creates a session, and returns its ID.
-    pub async fn create_session(&self, client: &Client, record: SessionRecord) -> Result<String> {
+    /// Returns all sessions.
+    async fn sessions(&self) -> Result<Vec<Session>> {
+        let pairs = self.read(&self.state(), layout::all_sessions(), false).await?;
+        self.keyspace
+            .run_sized((pairs.len(), size(&pairs)), move || session::decode(&pairs))
+            .await?
+    }
+
+    /// Refuses a new session if the cluster or the client's user has too many.
+    async fn check_session_limits(&self, client: &Client) -> Result<()> {
+        let count = self.count(&self.state(), layout::all_sessions(), 0).await? / KEYS_PER_SESSION;
+        if count >= SESSIONS_MAX {
+            return Err(Error::Busy(format!("the cluster has {SESSIONS_MAX} sessions")));
+        }
+        if count >= USER_SESSIONS_MAX && !client.is_root(&self.keyspace.users()) {
+            let (sessions, owner) = (self.sessions().await?, client.owner());
+            if sessions.iter().filter(|one| one.record.owner == owner).count() >= USER_SESSIONS_MAX
+            {
+                return Err(Error::Busy(format!("this user has {USER_SESSIONS_MAX} sessions")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates a session, and returns its ID. With `in_catalog`, its node and its checks must be there.
+    pub async fn create_session(
+        &self,
+        client: &Client,
+        record: SessionRecord,
+        in_catalog: bool,
+    ) -> Result<String> {
         let permit = |users: &AuthStore| client.permit_new_session(users);
         permit(&self.keyspace.users())?;
-        let keys = self.count(&self.state(), layout::all_sessions(), 0).await?;
-        if keys >= SESSIONS_MAX * KEYS_PER_SESSION {
-            return Err(Error::Busy(format!("the cluster has {SESSIONS_MAX} sessions")));
+        self.check_session_limits(client).await?;
+        if in_catalog {
+            // A refused session would leave its leases behind until they run out.
+            self.keyspace.barrier().await?;
+            record.check_node(self.load_catalog().await?.node(&record.node))?;
         }
         let (id, lifetime) = (random_id()?, record.lifetime()?);
         let leases = tokio::try_join!(
@@ -81,8 +112,36 @@ impl Store {
         )?;
         let record = SessionRecord { owner: client.owner(), ..record };
         let txn = session::create_txn(&id, &record, self.keyspace.handle().id().0, leases);
-        self.commit(txn, permit).await?.ok_or_else(Error::conflict)?;
+        if in_catalog {
+            // As a change to the node, it conflicts with a check that fails at the same time.
+            self.update_node(
+                &record.node,
+                |users, _| permit(users),
+                |node| record.check_node(node.as_ref()).map(|()| txn.success.clone()),
+            )
+            .await?;
+        } else {
+            self.commit(txn, permit).await?.ok_or_else(Error::conflict)?;
+        }
         Ok(id)
+    }
+
+    /// Returns the IDs of a node's sessions that end with these checks, or with the node itself.
+    pub async fn sessions_that_fail(
+        &self,
+        node: &str,
+        checks: &[&str],
+        is_node_removed: bool,
+    ) -> Result<Vec<String>> {
+        if checks.is_empty() && !is_node_removed {
+            return Ok(Vec::new());
+        }
+        let mut sessions = self.sessions().await?;
+        sessions.retain(|Session { record, .. }| {
+            record.node == node
+                && (is_node_removed || record.checks().any(|id| checks.contains(&id)))
+        });
+        Ok(sessions.into_iter().map(|session| session.id).collect())
     }
 
     /// Returns a session as of now, provided that the client may use it.
@@ -116,7 +175,7 @@ impl Store {
     }
 
     /// Frees a session's keys and removes it. Returns `false` if another call removed it first.
-    async fn end_session(&self, id: &str) -> Result<bool> {
+    pub async fn end_session(&self, id: &str) -> Result<bool> {
         let mut started = Instant::now();
         loop {
             let state = self.state();

@@ -5,6 +5,7 @@ import { alerts } from "./alerts.js";
 import { error_message } from "./api.js";
 import { address, bad, element, escape_bidi, format_time, make, make_with, section } from "./base.js";
 import { cells } from "./cells.js";
+import { consul } from "./consul.js";
 import { incidents } from "./incidents.js";
 import { jobs } from "./jobs.js";
 import { keys } from "./keys.js";
@@ -18,7 +19,7 @@ import { sessions } from "./sessions.js";
 import { zookeeper } from "./zookeeper.js";
 
 /** @type {Record<string, import("./base.js").Page>} */
-const PAGES = { now, incidents, alerts, nodes, cells, keys, sessions, zookeeper, services, jobs, objects, query };
+const PAGES = { now, incidents, alerts, nodes, cells, keys, sessions, zookeeper, consul, services, jobs, objects, query };
 /** The span of the time slider. Its scale is quadratic, so recent times get more room. */
 const SLIDER_SPAN_MS = 12 * 3600 * 1000;
 const STEPS = 1000;

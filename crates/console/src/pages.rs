@@ -15,7 +15,7 @@ const FILES: &[(&str, &[u8])] = files! {
     "actions.js" "alerts.js" "api.js" "base.js" "cells.js" "console.css" "console.js"
     "diagnosis.js" "graph.js" "incidents.js" "index.html" "job.js" "jobs.js" "keys.js" "nodes.js"
     "now.js" "objects.js" "patch.js" "query.js" "services.js" "sessions.js" "usage.js"
-    "zookeeper.js"
+    "consul.js" "zookeeper.js"
 };
 
 /// Serves a static file under [`CONSOLE_PATH`].

@@ -86,6 +86,11 @@ fn synod_status(kind: ErrorCode, message: impl fmt::Display) -> ErrorStatus {
 }
 
 impl Error {
+    /// Returns whether a write was refused because of the `NOSPACE` alarm.
+    pub fn is_no_space(&self) -> bool {
+        *self == Error::Cell(RequestError::Failed(RequestFailure::State(StateError::NoSpace)))
+    }
+
     /// Returns the status code.
     pub fn kind(&self) -> ErrorCode {
         self.status().0

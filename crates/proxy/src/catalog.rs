@@ -326,13 +326,8 @@ impl Catalog {
         self.requests.render(Instant::now())
     }
 
-    /// Returns the table version, which also increases across restarts.
-    pub(crate) fn index(&self) -> u64 {
-        *self.changed.borrow()
-    }
-
-    /// Subscribes to table changes.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
+    /// Subscribes to the table's version, which also increases across restarts.
+    pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 

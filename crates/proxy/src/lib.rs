@@ -17,7 +17,6 @@
 mod admin;
 mod body;
 mod catalog;
-mod consul;
 mod dns;
 mod downstream;
 mod error;
@@ -41,10 +40,9 @@ mod tunnel;
 mod upstream;
 
 pub use catalog::Catalog;
-pub use consul::registration::{Registrar, RegistrarFuture, Registration};
 pub use dns::server::DnsServer;
 pub use http1::reserialize;
-pub use listen::{AdminServer, Proxy};
+pub use listen::{AdminServer, ConsulHandler, Proxy};
 pub use route_table::{ROUTES, RouteTarget, route_key};
 pub use settings::{HashBy, Settings, Timeouts};
 pub use traffic::Traffic;

@@ -1,16 +1,15 @@
 //! Listeners for client traffic and for the admin pages.
 
-use crate::admin::status;
+use crate::admin::{status, targets};
 use crate::catalog::Catalog;
-use crate::consul::discovery;
-use crate::consul::registration::{self, Registrar};
 use crate::downstream::{ClientConnection, ClientStream};
 use crate::headers::check_hosts;
 use crate::proxy_protocol;
 use crate::settings::Timeouts;
 use crate::tunnel::proxy_tcp;
-use http::{Request, StatusCode, header};
-use hyper::body::Incoming;
+use http::{Request, Response, StatusCode, header};
+use http_body_util::Full;
+use hyper::body::{Bytes, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -246,6 +245,13 @@ async fn drive_connection<C: Future>(
     None
 }
 
+/// A handler for the admin listener's paths below `/v1/`, which are Consul's API.
+pub type ConsulHandler = Arc<
+    dyn Fn(Request<Incoming>) -> Pin<Box<dyn Future<Output = Response<Bytes>> + Send>>
+        + Send
+        + Sync,
+>;
+
 /// The admin listener: `/metrics` for Prometheus and a status page at `/`. Dropping it stops
 /// accepting.
 pub struct AdminServer {
@@ -259,29 +265,29 @@ impl AdminServer {
         AdminServer::start_with(address, catalog, None).await
     }
 
-    /// Like [`AdminServer::start`], but also accepts service registrations through `registrar`.
+    /// Like [`AdminServer::start`], but also serves Consul's API.
     pub async fn start_with(
         address: &str,
         catalog: Arc<Catalog>,
-        registrar: Option<Arc<dyn Registrar>>,
+        consul: Option<ConsulHandler>,
     ) -> io::Result<AdminServer> {
         let (listener, address) = bind(address).await?;
         let permits = Arc::new(Semaphore::new(ADMIN_CONNECTIONS_MAX as usize));
         let task = tokio::spawn(async move {
             while let Some((stream, _, permit)) = accept(&listener, &permits).await {
-                let (catalog, registrar) = (catalog.clone(), registrar.clone());
+                let (catalog, consul) = (catalog.clone(), consul.clone());
                 tokio::spawn(async move {
-                    let (catalog, registrar) = (&catalog, registrar.as_ref());
+                    let (catalog, consul) = (&catalog, consul.as_ref());
                     let answer = service_fn(move |request: Request<Incoming>| async move {
-                        let reads = discovery::handles(request.uri().path());
+                        let consul = consul.filter(|_| request.uri().path().starts_with("/v1/"));
                         let hosts = request.headers().get_all(header::HOST).iter().count();
                         Ok::<_, Infallible>(
                             if let Err(why) = check_hosts(hosts, request.version()) {
-                                discovery::text_response(StatusCode::BAD_REQUEST, why)
-                            } else if registration::handles(&request) {
-                                registration::handle(registrar, request).await
-                            } else if reads {
-                                discovery::handle(catalog, &request).await
+                                targets::text_response(StatusCode::BAD_REQUEST, why)
+                            } else if let Some(consul) = consul {
+                                consul(request).await.map(Full::new)
+                            } else if targets::handles(request.uri().path()) {
+                                targets::handle(catalog, &request)
                             } else {
                                 status::handle(catalog, &request)
                             },

@@ -1,4 +1,4 @@
-//! Instance listings for client-side discovery: DNS, Consul's API and scrapers.
+//! Instance listings for client-side discovery: DNS, scrapers and Consul's API.
 
 use crate::catalog::{Catalog, RegistryState};
 use crate::upstream::pool::host_port;
@@ -39,6 +39,19 @@ impl Catalog {
     /// Returns whether a table has been loaded.
     pub(crate) fn is_loaded(&self) -> bool {
         !matches!(self.state(), RegistryState::Unknown(_))
+    }
+
+    /// Returns the instances of all services, or `None` until a table has been loaded.
+    pub fn all_instances(&self) -> Option<Vec<Instance>> {
+        let is_loaded = self.is_loaded();
+        let services = self.services();
+        let all = services.values().flat_map(|service| service.instances());
+        is_loaded.then(|| all.map(|(instance, _)| instance).collect())
+    }
+
+    /// Returns the datacenter's names. The first is the one reported.
+    pub fn datacenters(&self) -> &[String] {
+        &self.settings.datacenters
     }
 
     /// Returns a service's instances, or `None` for an unknown service. The name is

@@ -36,10 +36,6 @@ impl Settings {
     pub(crate) fn is_own_datacenter(&self, datacenter: &str) -> bool {
         self.datacenters.iter().any(|own| own.eq_ignore_ascii_case(datacenter))
     }
-
-    pub(crate) fn datacenter(&self) -> &str {
-        self.datacenters.first().map_or("", String::as_str)
-    }
 }
 
 impl Default for Settings {

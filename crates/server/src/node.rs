@@ -305,7 +305,7 @@ async fn start_apis(
         RootRedirect(synod_api_etcd::service(etcd.clone(), router.sources())),
     );
     let limits = connection_limits(settings);
-    let consul = (!consul_listeners.is_empty()).then(|| consul::start(settings, etcd, &router));
+    let consul = consul::start(settings, etcd, &mut router, !consul_listeners.is_empty());
     let page_options = (settings.cors.value().clone(), settings.open_metrics);
     let own = (handle.clone(), etcd.clone(), listening.to_vec());
     tokio::spawn(cell_listeners::listen(own.0, own.1, own.2, page_options, limits));

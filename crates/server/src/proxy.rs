@@ -3,14 +3,15 @@
 use crate::consul_registrar::ConsulRegistrar;
 use crate::series_reports::Reporter;
 use crate::settings::{LogFormat, Parsed, Settings as NodeSettings};
-use crate::{Outcome, node, proxy_load, sd_notify};
+use crate::{Outcome, consul, node, proxy_load, sd_notify};
 use clap::Args;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_proxy::{AdminServer, Catalog, DnsServer, HashBy, Proxy, Registrar, Settings, Timeouts};
+use synod_api_consul::Registrar;
+use synod_proxy::{AdminServer, Catalog, DnsServer, HashBy, Proxy, Settings, Timeouts};
 use synod_proxy_balance::{BalancerOptions, Policy};
 use synod_supervisor::access::{MembersArgs, access};
 use synod_tls::{Tls, TlsOptions};
@@ -263,8 +264,8 @@ async fn start_admin(
     catalog: &Arc<Catalog>,
     registrar: Option<Arc<dyn Registrar>>,
 ) -> Outcome<Option<AdminServer>> {
-    match AdminServer::start_with(wanted.unwrap_or(DEFAULT_ADMIN), catalog.clone(), registrar).await
-    {
+    let consul = Some(consul::proxy_handler(catalog, registrar));
+    match AdminServer::start_with(wanted.unwrap_or(DEFAULT_ADMIN), catalog.clone(), consul).await {
         Ok(pages) => {
             tracing::info!(address = %pages.address(), "serving metrics and the status page");
             Ok(Some(pages))

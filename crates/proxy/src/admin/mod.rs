@@ -2,3 +2,4 @@
 
 pub(crate) mod exposition;
 pub(crate) mod status;
+pub(crate) mod targets;

@@ -42,73 +42,18 @@ async fn dns_is_served_over_udp_and_tcp() {
 }
 
 #[tokio::test]
-async fn consul_and_prometheus_discovery_list_and_watch_instances() {
+async fn prometheus_discovery_lists_all_instances() {
     let (a, b) = (Web::plain("a").await, Web::plain("b").await);
-    let directory = Catalog::new(Settings::default());
-    let pages = AdminServer::start("127.0.0.1:0", directory.clone()).await.expect("a port");
-    let at = pages.address();
-    let ask = async |path: &str| {
-        let (status, body) = get(at, "x", path).await;
+    let catalog = Catalog::new(Settings::default());
+    let pages = AdminServer::start("127.0.0.1:0", catalog.clone()).await.expect("a port");
+    let targets = async |path: &str| {
+        let (status, body) = get(pages.address(), "x", path).await;
         (status, serde_json::from_str::<serde_json::Value>(&body).unwrap_or_default())
     };
-    assert_eq!(ask("/v1/agent/self").await.1["Config"]["Datacenter"], "synod");
-    assert_eq!(ask("/v1/catalog/services").await.0, 503);
-    directory.set(vec![a.exclusive("db", 7), b.exclusive("db", 0), a.instance("web")]);
-    let services = ask("/v1/catalog/services").await.1;
-    assert_eq!(services, serde_json::json!({"db": ["active", "passive"], "web": []}));
-    let ports = |all: &serde_json::Value, path: &str| {
-        let all = all.as_array().expect("a list").iter();
-        all.map(|one| one.pointer(path).expect(path).clone()).collect::<Vec<_>>()
-    };
-    let (active, passive) = (a.address.port(), b.address.port());
-    let health = ask("/v1/health/service/db").await.1;
-    assert_eq!(ports(&health, "/Service/Port"), [active, passive]);
-    assert_eq!(ports(&health, "/Checks/0/Status"), ["passing", "critical"]);
-    for only in ["/v1/health/service/db?passing", "/v1/health/service/db?tag=active"] {
-        assert_eq!(ports(&ask(only).await.1, "/Service/Port"), [active], "{only}");
-    }
-    assert_eq!(ports(&ask("/v1/catalog/service/db").await.1, "/ServicePort"), [active, passive]);
-    assert_eq!(ask("/sd/web").await.1[0]["targets"][0], a.address.to_string());
-    assert_eq!(ask("/sd").await.1.as_array().map(Vec::len), Some(3));
-    assert_eq!(ask("/v1/health/service/db?index=x").await.0, 400);
-
-    // A blocking query waits for a change.
-    let request = "GET /v1/catalog/services HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
-    let reply = crate::backends::wire(at, request).await;
-    let index = reply.lines().find_map(|l| l.strip_prefix("x-consul-index: ")).expect("an index");
-    let path = format!("/v1/catalog/services?index={index}&wait=20s");
-    let waiting = tokio::spawn(async move { get(at, "x", &path).await });
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(!waiting.is_finished());
-    directory.set(vec![a.instance("web")]);
-    let (status, body) = waiting.await.expect("an answer");
-    assert_eq!((status, &*body), (200, "{\"web\":[]}"));
-    let path = format!("/v1/catalog/services?index={index}&wait=20s");
-    assert_eq!(ask(&path).await.0, 200, "the news are there");
-}
-
-#[tokio::test]
-async fn unimplemented_consul_endpoints_return_501() {
-    let directory = Catalog::new(Settings::default());
-    let pages = AdminServer::start("127.0.0.1:0", directory.clone()).await.expect("a port");
-    for _ in ["before the services are known", "afterwards"] {
-        for call in [
-            "GET /v1/kv/a",
-            "GET /v1/kv/a?index=1&wait=10m",
-            "PUT /v1/kv/a",
-            "DELETE /v1/kv/a",
-            "GET /v1/session/info/1",
-            "PUT /v1/catalog/register",
-            "GET /v1/agent/service/web",
-            "PUT /v1/agent/check/register",
-            "GET /v1/health/service/web?filter=x",
-        ] {
-            let request = format!("{call} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
-            let (status, why) = split(&crate::backends::wire(pages.address(), &request).await);
-            assert!(status == 501 && why.contains("not supported"), "{call}: {status} {why}");
-        }
-        directory.set(Vec::new());
-    }
+    assert_eq!(targets("/sd").await.0, 503);
+    catalog.set(vec![a.exclusive("db", 7), b.exclusive("db", 0), a.instance("web")]);
+    assert_eq!(targets("/sd/web").await.1[0]["targets"][0], a.address.to_string());
+    assert_eq!(targets("/sd").await.1.as_array().map(Vec::len), Some(3));
 }
 
 #[tokio::test]

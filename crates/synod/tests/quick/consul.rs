@@ -38,8 +38,8 @@ fn keys_and_transactions_follow_consul() {
     assert!(left.index > second.index && left.json()[1].is_null(), "{left:?}");
 
     assert_eq!(api.call("PUT", "kv/large", &"x".repeat((512 << 10) + 1)).status, 413);
-    assert_eq!(api.get("catalog/nodes").status, 501);
-    assert_eq!(api.call("PUT", "session/create", r#"{"Checks": ["web"]}"#).status, 501);
+    assert_eq!(api.get("catalog/connect/web").status, 501);
+    assert_eq!(api.call("PUT", "session/create", r#"{"Checks": ["web"]}"#).status, 500);
     assert_eq!(api.get("status/peers").json(), json!([api.get("status/leader").json()]));
     assert_eq!(api.get("agent/self").json()["Config"]["NodeName"], "n0");
 }

@@ -10,12 +10,13 @@ use synod_testkit::{Process, scaled, wait_until};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Users with a single permission. Each user's password is their name.
-const ENOUGH: [(&str, &str, &[&str]); 6] = [
+const ENOUGH: [(&str, &str, &[&str]); 7] = [
     ("few", "readwrite", &["app/", "--prefix"]),
     ("metrics", "read", &["synod/api/metrics"]),
     ("series", "read", &["synod/api/series"]),
     ("push", "write", &["synod/api/series"]),
     ("znodes", "read", &["synod/zookeeper/", "--prefix"]),
+    ("services", "read", &["synod/service/", "--prefix"]),
     ("jobs", "readwrite", &["synod/job/", "--prefix"]),
 ];
 
@@ -33,6 +34,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/synod/job/verify?task=a.0.1", ""),
     ("GET", "/synod/objects/key", "*"),
     ("GET", "/synod/secrets", "*"),
+    ("GET", "/synod/consul", "services"),
     ("GET", "/synod/zookeeper", "znodes"),
     ("GET", "/metrics", "metrics"),
     ("GET", "/synod/objects", "metrics"),

@@ -1,14 +1,16 @@
-//! Service registration through Consul's agent API.
+//! Service registration with a proxy, through Consul's agent API.
 
-use crate::consul::discovery::{not_implemented, parse_go_duration, text_response};
-use http::{Method, Request, Response, StatusCode};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::{Bytes, Incoming};
+use super::{Response, json_response, not_implemented, text_response};
+use crate::request::parse_duration;
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use http_body_util::{BodyExt, Limited};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
+use synod_http::Request;
 use synod_kv_coordination::HealthReport;
 
 /// Maximum size of a registration in bytes.
@@ -40,7 +42,7 @@ pub struct Registration {
     pub id: String,
     /// Service name.
     pub service: String,
-    /// `HOST::PORT`.
+    /// `HOST:PORT`.
     pub address: String,
     /// Relative load-balancing weight.
     pub weight: Option<u32>,
@@ -82,7 +84,7 @@ pub trait Registrar: Send + Sync {
 }
 
 /// Returns whether a request is for the registration API.
-pub(crate) fn handles<T>(request: &Request<T>) -> bool {
+pub(super) fn handles(request: &Request) -> bool {
     let Some(path) = request.uri().path().strip_prefix(AGENT_PREFIX) else { return false };
     let path = path.trim_end_matches('/');
     let by_id =
@@ -91,15 +93,12 @@ pub(crate) fn handles<T>(request: &Request<T>) -> bool {
     path == "services" || (writes && request.method() == Method::PUT)
 }
 
-fn empty_ok() -> Response<Full<Bytes>> {
-    Response::new(Full::default())
+fn empty_ok() -> Response {
+    Response::new(Bytes::new())
 }
 
 /// Handles a registration API request.
-pub(crate) async fn handle(
-    registrar: Option<&Arc<dyn Registrar>>,
-    request: Request<Incoming>,
-) -> Response<Full<Bytes>> {
+pub(super) async fn handle(registrar: Option<&Arc<dyn Registrar>>, request: Request) -> Response {
     let Some(registrar) = registrar else {
         let why = "registration is disabled on this proxy: start it with --register DIR, or use `synod service register`";
         return text_response(StatusCode::FORBIDDEN, why);
@@ -186,10 +185,7 @@ fn report(status: &str, why: String) -> Result<HealthReport, String> {
     }
 }
 
-async fn register(
-    registrar: &Arc<dyn Registrar>,
-    registration: Registration,
-) -> Response<Full<Bytes>> {
+async fn register(registrar: &Arc<dyn Registrar>, registration: Registration) -> Response {
     // Repeating an identical registration keeps the current status.
     let first = report(&registration.begins, "initial status".into()).ok();
     let first = first.filter(|first| first.healthy && !registrar.all().contains(&registration));
@@ -209,7 +205,7 @@ async fn register(
     }
 }
 
-fn list_response(all: &[Registration]) -> Response<Full<Bytes>> {
+fn list_response(all: &[Registration]) -> Response {
     let registration = |registration: &Registration| {
         let (host, port) =
             registration.address.rsplit_once(':').unwrap_or((&registration.address, "0"));
@@ -221,17 +217,12 @@ fn list_response(all: &[Registration]) -> Response<Full<Bytes>> {
         (registration.id.clone(), entry)
     };
     let all: serde_json::Map<String, Value> = all.iter().map(registration).collect();
-    let mut response = Response::new(Full::new(Bytes::from(Value::from(all).to_string())));
-    let json = http::HeaderValue::from_static("application/json");
-    response.headers_mut().insert(http::header::CONTENT_TYPE, json);
-    response
+    json_response(Value::from(all).to_string())
 }
 
-/// Looks up a field ignoring case and underscores, as Consul accepts `CheckID`, `check_id` and
-/// `checkid`.
+/// Returns a field unless it is missing or empty.
 fn field<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
-    let same = |key: &str| key.replace('_', "").eq_ignore_ascii_case(name);
-    let (_, found) = object.as_object()?.iter().find(|(key, _)| same(key))?;
+    let found = crate::request::field(object, name)?;
     let is_empty = found.is_null()
         || found == ""
         || found.as_array().is_some_and(Vec::is_empty)
@@ -245,7 +236,7 @@ fn text(object: &Value, name: &str) -> Option<String> {
 
 fn duration_field(object: &Value, name: &str) -> Result<Option<Duration>, String> {
     let read = |text: String| {
-        parse_go_duration(&text)
+        parse_duration(&text)
             .ok_or_else(|| format!("{name} {text:?} is not a duration such as 10s"))
     };
     text(object, name).map(read).transpose()

@@ -1,0 +1,221 @@
+//! Translates between the catalog and Synod's service registry, in both directions.
+
+use super::{
+    Catalog, Check, Indexes, Node, NodeInfo, SERVER_SERVICE, Service, Status, join_host_port,
+    split_host_port,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use synod_kv_coordination::txn::{change_if, compare_eq, delete, put, single_key};
+use synod_kv_coordination::{
+    Instance, InstanceRecord, ServiceMode, WARNING_PREFIX, check_service_name, instance_key,
+};
+use synod_kv_state::{CompareTarget, TxnRequest};
+
+/// The copies that one transaction writes or deletes.
+const COPIES_PER_TXN: usize = 100;
+
+impl Catalog {
+    /// Returns the instances that are not an agent's copies.
+    pub fn native_instances(&self) -> Vec<&Instance> {
+        let leases: BTreeSet<i64> = self.nodes.values().map(|node| node.lease).collect();
+        self.instances.iter().filter(|instance| !leases.contains(&instance.session)).collect()
+    }
+
+    /// Derives [`Catalog::hosts`] and [`Catalog::unaddressed`] from the instances.
+    pub fn with_hosts(self, indexes: impl Fn(&Instance) -> Indexes) -> Catalog {
+        let instances = self.native_instances();
+        let mut newest_tokens: BTreeMap<&str, i64> = BTreeMap::new();
+        for instance in &instances {
+            let newest = newest_tokens.entry(&instance.service).or_default();
+            *newest = instance.record.token.max(*newest);
+        }
+        let (mut hosts, mut unaddressed) = (BTreeMap::new(), BTreeSet::new());
+        for instance in &instances {
+            let Some((host, port)) = split_host_port(&instance.record.address) else {
+                unaddressed.insert(instance.service.clone());
+                continue;
+            };
+            let indexes = indexes(instance);
+            let node = hosts.entry(host).or_insert_with(|| Node {
+                name: host.into(),
+                info: NodeInfo { address: host.into(), indexes, ..NodeInfo::default() },
+                ..Node::default()
+            });
+            let is_routable = instance.is_active()
+                && instance.record.weight != Some(0)
+                && (instance.record.mode == ServiceMode::ActiveActive
+                    || instance.record.token == newest_tokens[instance.service.as_str()]);
+            let service = Service {
+                address: host.into(),
+                port,
+                indexes,
+                ..service_of(instance, is_routable)
+            };
+            let key = format!("{}/{}", instance.service, instance.instance);
+            let (status, output) = health_of(instance, is_routable);
+            let check = Check {
+                id: service.id.clone(),
+                name: "synod".into(),
+                service: key.clone(),
+                status,
+                output: output.into(),
+                indexes,
+                ..Check::default()
+            };
+            node.checks.insert(key.clone(), Arc::new(check));
+            node.services.insert(key, Arc::new(service));
+        }
+        let hosts = hosts.into_values().collect();
+        Catalog { hosts, unaddressed, ..self }
+    }
+}
+
+fn service_of(instance: &Instance, is_routable: bool) -> Service {
+    let record = &instance.record;
+    let role = match record.mode {
+        ServiceMode::ActiveActive => None,
+        ServiceMode::ActivePassive if is_routable => Some("active".to_owned()),
+        ServiceMode::ActivePassive => Some("passive".to_owned()),
+    };
+    // An instance that was registered through Consul's API has its ID before the `@`.
+    let id = match instance.instance.rsplit_once('@') {
+        Some((id, _)) => id.to_owned(),
+        None => format!("{}/{}", instance.service, instance.instance),
+    };
+    let meta = [("instance", &instance.instance), ("version", &record.version)];
+    Service {
+        id,
+        name: instance.service.clone(),
+        tags: role.into_iter().chain(record.tags.iter().cloned()).collect(),
+        meta: meta.map(|(key, value)| (key.to_owned(), value.clone())).into(),
+        passing_weight: record.weight.unwrap_or(1),
+        warning_weight: 1,
+        ..Service::default()
+    }
+}
+
+fn health_of(instance: &Instance, is_routable: bool) -> (Status, &str) {
+    let record = &instance.record;
+    match (is_routable, &instance.silent, record.healthy) {
+        (true, ..) => record.warning().map_or((Status::Passing, ""), |why| (Status::Warning, why)),
+        (_, Some(why), _) => (Status::Critical, why.as_str()),
+        (_, None, Some(false)) => (Status::Critical, record.why.as_str()),
+        (_, None, None) => (Status::Critical, "it is not checked yet"),
+        // Clients send traffic to passing instances, so this one must not pass.
+        (_, None, Some(true)) => (Status::Critical, "it is passive or draining"),
+    }
+}
+
+/// Returns the record under which the registry lists a service of an agent.
+fn record_of(node: &Node, service: &Service) -> InstanceRecord {
+    let worst = node.health_of(&service.id).max_by_key(|check| check.status);
+    let status = worst.map_or(Status::Passing, |check| check.status);
+    let check = worst.map_or("", |check| check.name.as_str()).escape_debug().take(100);
+    let (why, weight) = match status {
+        Status::Passing => (String::new(), service.passing_weight),
+        Status::Warning => (WARNING_PREFIX.chars().chain(check).collect(), service.warning_weight),
+        Status::Critical => ("critical: ".chars().chain(check).collect(), service.passing_weight),
+    };
+    let host = if service.address.is_empty() { &node.info.address } else { &service.address };
+    InstanceRecord {
+        address: join_host_port(host, service.port),
+        mode: ServiceMode::ActiveActive,
+        healthy: Some(status != Status::Critical),
+        active: status != Status::Critical,
+        why,
+        weight: Some(weight),
+        version: service.meta.get("version").cloned().unwrap_or_default(),
+        tags: service.tags.clone(),
+        ..InstanceRecord::default()
+    }
+}
+
+/// Returns the next transaction that brings the registry's copies of a node's services up to date,
+/// if any. The copies are on the node's lease, and let proxies and DNS find the services.
+pub fn copy_txn(catalog: &Catalog, node: &Node, now_ms: u64) -> Option<TxnRequest> {
+    let (own, foreign): (Vec<&Instance>, Vec<&Instance>) =
+        catalog.instances.iter().partition(|instance| instance.session == node.lease);
+    let key_of = |instance: &Instance| instance_key(&instance.service, &instance.instance);
+    let mut old: BTreeMap<String, &InstanceRecord> =
+        own.iter().map(|instance| (key_of(instance), &instance.record)).collect();
+    let taken: BTreeSet<String> = foreign.iter().map(|instance| key_of(instance)).collect();
+    // All instances of a service must have the same mode.
+    let exclusive = foreign.iter().filter(|one| one.record.mode == ServiceMode::ActivePassive);
+    let exclusive: BTreeSet<&str> = exclusive.map(|one| one.service.as_str()).collect();
+    let mut wanted = BTreeMap::new();
+    for service in node.services.values() {
+        let name = format!("{}@{}", service.id, node.name).replace(['/', ' '], "-");
+        let key = instance_key(&service.name, &name);
+        if service.id != SERVER_SERVICE
+            && service.port != 0
+            && [&service.name, &name].iter().all(|name| check_service_name("name", name).is_ok())
+            && !exclusive.contains(service.name.as_str())
+            && !taken.contains(&key)
+        {
+            wanted.insert(key, record_of(node, service));
+        }
+    }
+    let on_lease = |key: &str, lease| compare_eq(key.to_owned(), CompareTarget::Lease(lease));
+    let mut steps = Vec::new();
+    for (key, record) in wanted {
+        let before = old.remove(&key);
+        if before.is_none_or(|before| InstanceRecord { since_ms: 0, ..before.clone() } != record) {
+            let guard = on_lease(&key, if before.is_some() { node.lease } else { 0 });
+            let record = InstanceRecord { since_ms: now_ms, ..record };
+            steps.push((guard, put(key, record.encode(), node.lease)));
+        }
+    }
+    steps.extend(old.into_keys().map(|key| (on_lease(&key, node.lease), delete(single_key(key)))));
+    let (guards, writes): (Vec<_>, Vec<_>) = steps.into_iter().take(COPIES_PER_TXN).unzip();
+    (!writes.is_empty()).then(|| change_if(guards, writes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_kv_state::Op;
+
+    fn agent() -> Node {
+        let info = NodeInfo { address: "::1".into(), ..NodeInfo::default() };
+        let mut node = Node { name: "n1".into(), info, lease: 7, ..Node::default() };
+        let web = Service { id: "a/b".into(), name: "web".into(), port: 80, ..Service::default() };
+        node.put_service(web).expect("there is room");
+        node
+    }
+
+    fn instance(session: i64, record: InstanceRecord) -> Instance {
+        let (service, instance) = ("web".into(), "a-b@n1".into());
+        Instance { service, instance, session, record, ..Instance::default() }
+    }
+
+    #[test]
+    fn copies_converge_and_are_not_listed_twice() {
+        let (node, mut catalog) = (agent(), Catalog::default());
+        let txn = copy_txn(&catalog, &node, 5).expect("a copy is missing");
+        let [Op::Put(copy)] = &txn.success[..] else { panic!("{txn:?}") };
+        assert_eq!((&copy.key[..], copy.lease), (&b"synod/service/web/a-b@n1"[..], 7));
+        let record = InstanceRecord::decode(&copy.value).expect("a record");
+        assert_eq!((&*record.address, record.active), ("[::1]:80", true));
+
+        catalog.instances = vec![instance(7, record)];
+        assert_eq!(copy_txn(&catalog, &node, 6), None);
+        let emptied = Node { services: BTreeMap::new(), ..agent() };
+        let txn = copy_txn(&catalog, &emptied, 6).expect("a copy is left over");
+        assert!(matches!(txn.success[..], [Op::Delete(_)]));
+        catalog.nodes.insert("n1".into(), Arc::new(node));
+        assert!(catalog.with_hosts(|_| Indexes::default()).hosts.is_empty());
+    }
+
+    #[test]
+    fn copies_never_replace_or_join_exclusive_instances() {
+        let active =
+            InstanceRecord { mode: ServiceMode::ActiveActive, ..InstanceRecord::default() };
+        let exclusive =
+            Instance { instance: "other".into(), ..instance(8, InstanceRecord::default()) };
+        for foreign in [instance(8, active), exclusive] {
+            let catalog = Catalog { instances: vec![foreign], ..Catalog::default() };
+            assert_eq!(copy_txn(&catalog, &agent(), 0), None);
+        }
+    }
+}

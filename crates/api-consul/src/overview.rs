@@ -1,0 +1,38 @@
+//! The summary of the catalog that the console shows.
+
+use crate::catalog::{Catalog, Check, SERVER_SERVICE, Status, join_host_port};
+use serde_json::{Value, json};
+
+/// The most rows of each list.
+const ROWS_MAX: usize = 5_000;
+
+fn worst<'a>(checks: impl Iterator<Item = &'a Check>) -> Status {
+    checks.map(|check| check.status).max().unwrap_or(Status::Passing)
+}
+
+/// Lists the registered nodes, their services, and the checks that do not pass.
+pub fn overview(catalog: &Catalog) -> Value {
+    let (mut nodes, mut services, mut failing) = (Vec::new(), Vec::new(), Vec::new());
+    for node in catalog.nodes.values() {
+        let own: Vec<_> = node.services.values().filter(|one| one.id != SERVER_SERVICE).collect();
+        nodes.push(json!({
+            "name": node.name, "address": node.info.address, "is_agent": node.info.is_agent,
+            "status": worst(node.checks_of("")), "services": own.len(),
+        }));
+        for service in own.into_iter().take(ROWS_MAX - services.len()) {
+            let host =
+                if service.address.is_empty() { &node.info.address } else { &service.address };
+            services.push(json!({
+                "node": node.name, "id": service.id, "name": service.name, "tags": service.tags,
+                "address": join_host_port(host, service.port),
+                "status": worst(node.health_of(&service.id)),
+            }));
+        }
+        let checks = node.checks.values().filter(|check| check.status != Status::Passing);
+        for check in checks.take(ROWS_MAX - failing.len()) {
+            let detail = if check.output.is_empty() { &check.notes } else { &check.output };
+            failing.push(json!({"node": node.name, "id": check.id, "status": check.status, "detail": detail}));
+        }
+    }
+    json!({"nodes": nodes, "services": services, "failing": failing})
+}
