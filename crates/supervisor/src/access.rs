@@ -205,6 +205,7 @@ pub async fn connect<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> O
 #[cfg(test)]
 mod tests {
     use super::*;
+    use clap::CommandFactory;
 
     #[derive(clap::Parser)]
     struct Sample {
