@@ -42,6 +42,8 @@ cargo xtask <command>
   dashboards       write dashboards/*.json for Grafana
   rca DIRECTORY    score the root cause ranker on recorded incidents: see docs/internals/ranker.md
   peers            fetch the real clients and servers that the tests use into target/peers
+  consul-api       run the tests of Consul's Go API package against Synod
+  compare consul   measure Consul's API beside Consul; writes docs/internals/performance.md
   compare dashboards  measure dashboards' queries beside Prometheus; writes docs/internals/performance.md
   compare deploys  what clients notice of updates and faults, beside Docker Swarm; writes docs/internals/performance.md
   compare etcd     measure Synod and etcd in one run; writes docs/internals/performance.md
@@ -83,6 +85,8 @@ fn main() -> ExitCode {
         ["rca", directory] => rca::run(Path::new(directory)),
         ["python"] => scripts::generate(&root()),
         ["peers"] => peers::fetch(&root()).and_then(|_| peers::docker(&root())),
+        ["consul-api"] => consul_api(&root()),
+        ["compare", "consul", rest @ ..] => compare::consul(&root(), rest),
         ["compare", "dashboards"] => compare::dashboards(&root()),
         ["compare", "deploys"] => compare::deploys(&root()),
         ["compare", "etcd", rest @ ..] => compare::etcd(&root(), rest),
@@ -112,6 +116,15 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// `cargo xtask consul-api`.
+fn consul_api(root: &Path) -> Result<(), String> {
+    let tests = peers::consul_api_tests(root)?;
+    run(root, "cargo", &["build", "--locked", "--package", "synod"])?;
+    let [synod, tests] =
+        [root.join("target/debug/synod"), tests].map(|path| path.display().to_string());
+    run(root, "python3", &["xtask/src/consul_api.py", &synod, &tests])
 }
 
 /// Returns the workspace root.

@@ -35,6 +35,11 @@ const PATRONI: [&str; 2] = ["patroni[etcd3]==4.1.5", "psycopg2-binary==2.9.13"];
 /// conda-forge's packages. Patroni runs on this Python as the user `postgres`, who may not be
 /// allowed to run the one in `PATH`.
 const CONDA: [&str; 3] = ["consul=1.7.3", "opentofu=1.11.5", "python=3.12"];
+/// conda-forge's programs that use Consul. Debian's Prometheus lacks `consul_sd_configs`.
+const CONSUL_CLIENTS: [&str; 4] =
+    ["vault=2.0.1", "traefik=3.7.1", "prometheus=2.34", "nomad=1.11.3"];
+/// Consul's Go modules for clients and for their tests.
+const CONSUL_MODULES: [(&str, &str); 2] = [("api", "v1.32.1"), ("sdk", "v0.16.2")];
 /// Patroni with its Consul client, in its own virtual environment.
 const PATRONI_CONSUL: [&str; 3] =
     ["patroni[consul]==4.1.5", "py-consul==1.8.0", "psycopg2-binary==2.9.13"];
@@ -183,8 +188,42 @@ fn consul_clients(dir: &Path) -> Result<(), String> {
         return Ok(());
     }
     conda(dir, "conda", &CONDA)?;
+    conda(dir, "consul-clients", &CONSUL_CLIENTS)?;
     let interpreter = dir.join("conda/bin/python3");
     virtual_environment(dir, &interpreter.to_string_lossy(), "patroni-consul", &PATRONI_CONSUL)
+}
+
+/// Fetches the reference Consul if it is missing, and returns its path.
+pub fn reference_consul(root: &Path) -> Result<PathBuf, String> {
+    let dir = dir(root);
+    std::fs::create_dir_all(&dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
+    conda(&dir, "conda", &CONDA)?;
+    Ok(dir.join("conda/bin/consul"))
+}
+
+/// Builds the tests of Consul's Go API package unless they exist, and returns their directory.
+pub fn consul_api_tests(root: &Path) -> Result<PathBuf, String> {
+    let dir = dir(root).join("consul-api");
+    if dir.join("api.test").exists() {
+        return Ok(dir);
+    }
+    let io_error = |e: std::io::Error| format!("{}: {e}", dir.display());
+    let _ = std::fs::remove_dir_all(&dir);
+    std::fs::create_dir_all(&dir).map_err(io_error)?;
+    let cache = dir.join("modules").display().to_string();
+    let env = [("GOMODCACHE", cache.as_str()), ("GOFLAGS", "-modcacherw -buildvcs=false")];
+    for (name, version) in CONSUL_MODULES {
+        let module = format!("github.com/hashicorp/consul/{name}@{version}");
+        crate::run_with(&dir, "go", &["mod", "download", &module], &env)?;
+        run(&dir, "cp", &["-r", "--no-preserve=mode", &format!("modules/{module}"), name])?;
+    }
+    // Otherwise every test would wait for the service mesh's certificate authority.
+    let setup = dir.join("api/api_test.go");
+    let text = std::fs::read_to_string(&setup).map_err(io_error)?;
+    std::fs::write(&setup, text.replace("server.WaitForActiveCARoot(t)", "")).map_err(io_error)?;
+    let build = ["test", "-c", "-vet=off", "-mod=mod", "-o", "../api.test", "."];
+    crate::run_with(&dir.join("api"), "go", &build, &env)?;
+    Ok(dir)
 }
 
 /// Creates an environment with these packages of conda-forge, unless it is up to date.

@@ -5,6 +5,7 @@
 //! stall.
 
 mod conn;
+mod consul;
 mod detector;
 mod failover;
 mod kv;
@@ -61,6 +62,17 @@ enum Workload {
         /// Operation to benchmark
         #[arg(value_enum)]
         kind: zookeeper::ZkOperation,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    /// Benchmark the keys of any Consul endpoint, with one connection per client
+    Consul {
+        /// Operation to benchmark
+        #[arg(value_enum)]
+        kind: consul::ConsulOperation,
+        /// Number of blocking queries that wait on other keys during the run
+        #[arg(long, default_value_t = 0)]
+        waiting: usize,
         #[command(flatten)]
         common: CommonArgs,
     },
@@ -218,6 +230,7 @@ pub fn run(args: BenchArgs) -> Outcome {
             Workload::FencedLock(c) => kv::run("fenced-lock", c, kv::KvOperation::FencedLock).await,
             Workload::ZookeeperLock(c) => zookeeper::run(zookeeper::ZkOperation::Lock, c).await,
             Workload::Zookeeper { kind, common } => zookeeper::run(kind, common).await,
+            Workload::Consul { kind, waiting, common } => consul::run(kind, waiting, common).await,
             Workload::Session(s) => session::run(s).await,
             Workload::Service(s) => service::run(s).await,
             Workload::Worker(w) => service::work(w).await,

@@ -2,6 +2,7 @@
 //! written to pages under `docs/`.
 
 mod baseline;
+mod consul;
 mod cores;
 mod dashboards;
 mod deploys;
@@ -21,6 +22,7 @@ mod word_count;
 mod zookeeper;
 
 pub use baseline::older;
+pub use consul::consul;
 pub use cores::cores;
 pub use dashboards::dashboards;
 pub use deploys::deploys;
@@ -67,7 +69,7 @@ fn seconds<'a>(args: &[&'a str]) -> Result<&'a str, String> {
     match args {
         ["--seconds", s] => Ok(s),
         [] => Ok("5"),
-        _ => Err("usage: compare etcd|locks|protocols|zookeeper [--seconds S]".into()),
+        _ => Err("usage: compare consul|etcd|locks|protocols|zookeeper [--seconds S]".into()),
     }
 }
 

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 pub const PORTS: [u16; 3] = [2379, 22379, 32379];
 /// The ZooKeeper client ports, if enabled.
 pub const ZOOKEEPER_PORTS: [u16; 3] = [2181, 22181, 32181];
+/// The ports of Consul's HTTP API, if enabled.
+pub const CONSUL_PORTS: [u16; 3] = [8500, 18500, 28500];
 
 /// Returns the first `nodes` client addresses.
 pub fn endpoints(nodes: usize) -> String {
@@ -25,6 +27,8 @@ pub enum Side {
     Unmonitored(PathBuf),
     /// Synod with its ZooKeeper API enabled.
     AsZooKeeper(PathBuf),
+    /// Synod with its Consul API enabled.
+    AsConsul(PathBuf),
     /// etcd.
     Etcd(PathBuf),
     /// A no-op tonic server.
@@ -201,7 +205,9 @@ impl Side {
     /// Starts a fresh cluster and waits until every node accepts writes.
     pub fn start(&self, root: &Path, nodes: usize) -> Result<Servers, String> {
         let name = match self {
-            Side::Synod(..) | Side::Unmonitored(_) | Side::AsZooKeeper(_) => "synod",
+            Side::Synod(..) | Side::Unmonitored(_) | Side::AsZooKeeper(_) | Side::AsConsul(_) => {
+                "synod"
+            }
             Side::Etcd(_) => "etcd",
             Side::Noop(_) => "nothing",
         };
@@ -225,6 +231,11 @@ impl Side {
             Side::AsZooKeeper(program) => {
                 let listen =
                     format!("--listen-zookeeper-urls=http://127.0.0.1:{}", ZOOKEEPER_PORTS[i]);
+                let own = ["server", "--listen-http-urls=", &listen];
+                (program, own.map(str::to_owned).into_iter().chain(flags).collect())
+            }
+            Side::AsConsul(program) => {
+                let listen = format!("--listen-consul-urls=http://127.0.0.1:{}", CONSUL_PORTS[i]);
                 let own = ["server", "--listen-http-urls=", &listen];
                 (program, own.map(str::to_owned).into_iter().chain(flags).collect())
             }

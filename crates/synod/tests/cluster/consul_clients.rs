@@ -29,7 +29,7 @@ impl Patroni {
         let config = json!({
             "scope": "demo",
             "name": name,
-            "consul": {"host": api.0},
+            "consul": {"host": api.0, "register_service": true, "service_check_interval": "1s"},
             "restapi": {"listen": rest, "connect_address": rest},
             "watchdog": {"mode": "off"},
             "bootstrap": {
@@ -110,6 +110,11 @@ fn patroni_fails_over_when_the_primary_and_its_node_crash() {
     second.wait_for_answer("SELECT n FROM numbers", "42");
     assert_eq!(second.sql(IS_STANDBY).as_deref(), Ok("t"));
     assert_eq!(surviving.get("kv/service/demo/leader?raw").body, "first");
+    let is_registered_primary = |name: &str| {
+        let found = surviving.get("health/service/demo?passing&tag=primary").json();
+        found[0]["Service"]["ID"] == format!("demo/{name}") && found[1].is_null()
+    };
+    wait_until("the first is registered as the primary", || is_registered_primary("first"));
     // This session has no TTL, so only the failure of its node can end it.
     let checked = lost.session("");
     assert!(lost.put(&format!("kv/checked?acquire={checked}"), ""));
@@ -120,6 +125,7 @@ fn patroni_fails_over_when_the_primary_and_its_node_crash() {
     second.wait_for_answer(IS_STANDBY, "f");
     second.sql("INSERT INTO numbers VALUES (43)").expect("the new primary takes writes");
     assert_eq!(surviving.get("kv/service/demo/leader?raw").body, "second");
+    wait_until("the second is registered as the primary", || is_registered_primary("second"));
     wait_until("serfHealth ends the session of the lost node", || {
         surviving.get("kv/checked").json()[0]["Session"].is_null()
     });
@@ -152,8 +158,11 @@ fn tofu(dir: &Path, api: &Consul, args: &[&str]) -> Command {
 }
 
 #[test]
-fn opentofu_keeps_and_locks_its_state() {
-    let (cluster, apis) = start_cluster(3);
+fn opentofu_keeps_and_locks_its_state_while_a_node_is_killed() {
+    let (mut cluster, mut apis) = start_cluster(3);
+    // The leader's API comes last.
+    let leader = cluster.leader();
+    apis.swap(leader, 2);
     let dir = cluster.dir().join("tofu");
     std::fs::create_dir(&dir).expect("a directory");
     std::fs::write(dir.join("main.tf"), TOFU_CONFIG).expect("a configuration");
@@ -162,26 +171,28 @@ fn opentofu_keeps_and_locks_its_state() {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         if done.status.success() { Ok(text(&done.stdout)) } else { Err(text(&done.stderr)) }
     };
-    let stored = || run(2, &["output", "-raw", "text"]).expect("output");
+    let stored = || run(1, &["output", "-raw", "text"]).expect("output");
     run(0, &["init"]).expect("init");
-    run(0, &["apply", "-auto-approve", "-var=text=one"]).expect("apply");
+    run(2, &["apply", "-auto-approve", "-var=text=one"]).expect("apply");
     assert_eq!(stored(), "one");
 
-    // An apply holds the lock while it waits for approval.
+    // An apply holds the lock while it waits for approval, also when the leader is killed.
     let mut waiting = tofu(&dir, &apis[0], &["apply", "-var=text=two"]);
     let mut holder = Process::spawn(waiting.stdin(Stdio::piped()).stdout(Stdio::null()));
     wait_until("the state is locked", || apis[1].get("kv/tofu/state/.lockinfo").status == 200);
+    cluster.kill(leader);
+    wait_until("there is a new leader", || apis[1].get("kv/tofu/state/.lockinfo").status == 200);
     let refused = run(1, &["apply", "-auto-approve", "-var=text=three"]).expect_err("it is locked");
     assert!(refused.contains("state lock") && refused.contains("Lock Info"), "{refused}");
     holder.0.stdin.take().expect("a pipe").write_all(b"yes\n").expect("the approval");
     assert!(holder.0.wait().expect("it ends").success());
     assert_eq!(stored(), "two");
-    assert_eq!(apis[2].get("kv/tofu/?keys").json(), json!(["tofu/state"]));
+    assert_eq!(apis[0].get("kv/tofu/?keys").json(), json!(["tofu/state"]));
 
     // A state that exceeds one value is split.
     let large = "x".repeat(300_000);
     std::fs::write(dir.join("large.tfvars"), format!("text = \"{large}\"\n")).expect("variables");
     run(1, &["apply", "-auto-approve", "-var-file=large.tfvars"]).expect("a large apply");
     assert!(stored() == large, "the large state differs");
-    assert_eq!(apis[2].get("kv/tofu/state/tfstate.?keys").status, 200);
+    assert_eq!(apis[0].get("kv/tofu/state/tfstate.?keys").status, 200);
 }

@@ -11,6 +11,7 @@ mod compose;
 mod consul_clients;
 mod consul_differential;
 mod consul_register;
+mod consul_scripts;
 mod container_network;
 mod containers;
 mod dashboards;

@@ -1,6 +1,6 @@
 //! Consul's API against real nodes, without third-party clients.
 
-use crate::common::consul::start_cluster;
+use crate::common::consul::{start_cluster, start_cluster_with};
 use crate::common::http::http;
 use crate::node::Node;
 use serde_json::json;
@@ -118,6 +118,38 @@ fn ended_session_frees_its_keys_after_the_lock_delay() {
     assert!(left[0]["ID"] == next && left[1].is_null(), "{left}");
 }
 
+#[test]
+fn keys_can_be_deleted_when_the_quota_is_reached() {
+    let (_cluster, apis) = start_cluster_with(1, &["--quota-bytes=1000000"]);
+    let (api, mut written) = (&apis[0], 0);
+    assert!(api.put("kv/app/a", "1") && api.put("kv/app/b", "2"));
+    wait_until("the keyspace is full", || {
+        written += 1;
+        let reply = api.call("PUT", &format!("kv/large/{written}"), &"x".repeat(200_000));
+        reply.body.contains("database space exceeded")
+    });
+    let index = api.get("kv/app/?keys").index;
+    assert_eq!(api.call("DELETE", "kv/large/?recurse", "").body, "true");
+    assert_eq!(api.call("DELETE", "kv/app/a", "").body, "true");
+    let left = api.get(&format!("kv/app/?keys&index={index}"));
+    assert!(left.json() == json!(["app/b"]) && left.index > index, "{left:?}");
+}
+
+#[test]
+fn large_lists_are_read_in_pages() {
+    let (_cluster, apis) = start_cluster(1);
+    let keys: Vec<String> = (0..1_280).map(|number| format!("many/{number:04}")).collect();
+    for batch in keys.chunks(128) {
+        let ops =
+            batch.iter().map(|key| json!({"KV": {"Verb": "set", "Key": key, "Value": "MQ=="}}));
+        let ops: serde_json::Value = ops.collect();
+        assert_eq!(apis[0].call("PUT", "txn", &ops.to_string()).status, 200);
+    }
+    assert_eq!(apis[0].get("kv/many/?keys").json(), json!(keys));
+    let entries = apis[0].get("kv/many/?recurse").json();
+    assert!(entries[1_279]["Value"] == "MQ==" && entries[1_280].is_null());
+}
+
 fn add_user(node: &Node, name: &str, password: &str) {
     let file = node.path("password");
     std::fs::write(&file, format!("{password}\n")).expect("a file");
@@ -174,4 +206,12 @@ fn tokens_have_their_users_rights() {
     assert_eq!(call("bob:secret", "GET", "session/list", "").json(), json!([]));
     assert_eq!(call("ann:wrong", "GET", "kv/ann/a", "").status, 403);
     assert!(node.try_admin("put synod/consul/kv/ann/a x").is_err(), "the keys are reserved");
+
+    // curl repeats the request for each number. Ann has one session already.
+    let many = format!("{}/v1/session/create?n=[2-2500]", node.consul_url);
+    let header = "X-Consul-Token: ann:secret";
+    node.curl("anonymous", &["-X", "PUT", "-H", header, "-d", r#"{"Checks": []}"#, &many]);
+    let refused = call("ann:secret", "PUT", "session/create", "");
+    assert!(refused.status == 429 && refused.body.contains("2500 sessions"), "{refused:?}");
+    assert_eq!(call("bob:secret", "PUT", "session/create", "").status, 200);
 }

@@ -5,6 +5,7 @@ mod cli_usability;
 #[path = "../cluster/common/mod.rs"]
 mod common;
 mod consul;
+mod consul_catalog;
 mod error_phrases;
 mod etcdctl;
 mod http_access;

@@ -27,7 +27,12 @@ pub struct Consul(pub String);
 
 /// Starts a cluster whose nodes all serve the API.
 pub fn start_cluster(nodes: usize) -> (Cluster, Vec<Consul>) {
-    let mut cluster = Cluster::prepare(nodes, &[]);
+    start_cluster_with(nodes, &[])
+}
+
+/// Like [`start_cluster`], with further flags for each node.
+pub fn start_cluster_with(nodes: usize, settings: &[&str]) -> (Cluster, Vec<Consul>) {
+    let mut cluster = Cluster::prepare(nodes, settings);
     let apis: Vec<Consul> =
         free_ports(nodes).iter().map(|port| Consul(format!("127.0.0.1:{port}"))).collect();
     for (node, api) in cluster.nodes.iter_mut().zip(&apis) {

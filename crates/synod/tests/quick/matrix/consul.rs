@@ -6,6 +6,7 @@ use crate::node::{Answer, Node};
 use serde_json::json;
 
 const PARSER: &str = include_str!("../../../../api-consul/src/request.rs");
+const CATALOG_PARSER: &str = include_str!("../../../../api-consul/src/catalog/route.rs");
 
 /// Methods and paths below `/v1/`. `ID` stands for a session of `owner`, which the last row ends.
 const ROWS: [(&str, &str, Effect); 21] = [
@@ -33,6 +34,59 @@ const ROWS: [(&str, &str, Effect); 21] = [
     ("PUT", "session/destroy/ID", Effect::Writes),
 ];
 
+/// Reads of the catalog. They succeed for every user, and show the service `team` only with a right.
+const LISTS: [&str; 14] = [
+    "catalog/datacenters",
+    "catalog/nodes",
+    "agent/members",
+    "catalog/services",
+    "catalog/service/team",
+    "catalog/node/default",
+    "catalog/node-services/default",
+    "health/service/team",
+    "health/node/default",
+    "health/checks/team",
+    "health/state/any",
+    "health/state/critical",
+    "agent/services",
+    "agent/checks",
+];
+/// How many of [`LISTS`], from the start, have no services.
+const LISTS_WITHOUT_SERVICES: usize = 3;
+
+const SERVICE: &str = r#"{"Name": "team", "Check": {"TTL": "1h"}}"#;
+
+/// The other calls of the catalog and the agent, with their bodies. The last removes [`SERVICE`].
+const CATALOG_ROWS: [(&str, &str, &str, Effect); 17] = [
+    ("GET", "agent/service/team", "", Effect::Reads),
+    ("PUT", "agent/service/register", SERVICE, Effect::Writes),
+    ("PUT", "agent/check/warn/service:team", "", Effect::Writes),
+    ("PUT", "agent/check/fail/service:team", "", Effect::Writes),
+    ("PUT", "agent/check/update/service:team", r#"{"Status": "warning"}"#, Effect::Writes),
+    ("PUT", "agent/check/pass/service:team", "", Effect::Writes),
+    ("GET", "agent/health/service/id/team?format=text", "", Effect::Reads),
+    ("GET", "agent/health/service/name/team", "", Effect::Reads),
+    (
+        "PUT",
+        "agent/check/register",
+        r#"{"Name": "a", "ServiceID": "team", "TTL": "1h"}"#,
+        Effect::Writes,
+    ),
+    (
+        "PUT",
+        "agent/check/register",
+        r#"{"Name": "a", "TTL": "1h", "Status": "passing"}"#,
+        Effect::RootOnly,
+    ),
+    ("PUT", "agent/service/register", r#"{"Name": "other", "ID": "team"}"#, Effect::RootOnly),
+    ("PUT", "agent/check/deregister/service:team", "", Effect::Writes),
+    ("PUT", "agent/service/maintenance/team?enable=true", "", Effect::Writes),
+    ("PUT", "agent/maintenance?enable=false", "", Effect::RootOnly),
+    ("PUT", "catalog/register", r#"{"Node": "x", "Address": "127.0.0.1"}"#, Effect::RootOnly),
+    ("PUT", "catalog/deregister", r#"{"Node": "x"}"#, Effect::RootOnly),
+    ("PUT", "agent/service/deregister/team", "", Effect::Writes),
+];
+
 /// The verbs of `txn`.
 const VERBS: [(&str, Effect); 13] = [
     ("get", Effect::Reads),
@@ -52,7 +106,9 @@ const VERBS: [(&str, Effect); 13] = [
 
 /// Returns the string literals of each line that contains `marker` in a function of the parser.
 fn literals(function: &str, marker: &str) -> Vec<Vec<&'static str>> {
-    let (_, rest) = PARSER.split_once(&format!("fn {function}(")).expect(function);
+    let start = format!("fn {function}(");
+    let (_, rest) =
+        PARSER.split_once(&start).or(CATALOG_PARSER.split_once(&start)).expect(function);
     let lines = rest.lines().take_while(|line| *line != "}").filter(|line| line.contains(marker));
     let all: Vec<Vec<&str>> =
         lines.map(|line| line.split('"').skip(1).step_by(2).collect()).collect();
@@ -67,6 +123,10 @@ fn every_route_parameter_and_verb_has_a_row() {
         let route = segments.join("/");
         let has_row = ROWS.iter().any(|row| row.0 == *method && row.1.starts_with(&route));
         assert!(has_row || route == "txn", "{method} {route}");
+    }
+    for words in [literals("parse_read", "] => "), literals("parse_write", "] => ")].concat() {
+        let mut paths = LISTS.into_iter().chain(CATALOG_ROWS.map(|row| row.1));
+        assert!(paths.any(|path| path.starts_with(&words.join("/"))), "{words:?}");
     }
     for words in literals("parse_kv_call", "params.has(") {
         // The other literals on these lines are methods, and a second spelling of `separator`.
@@ -116,6 +176,28 @@ fn keys_and_sessions_follow_roles() {
         }
         if !may_write {
             assert_eq!(state(), before, "a refused write of {caller} took effect");
+        }
+    }
+}
+
+#[test]
+fn catalog_follows_the_rights_on_services() {
+    let node = node_with_users();
+    delete_users(&node);
+    for caller in CALLERS {
+        assert_eq!(send(&node, "owner", "PUT", "agent/service/register", SERVICE).status, 200);
+        for (position, path) in LISTS.into_iter().enumerate() {
+            let answer = send(&node, caller, "GET", path, "");
+            let status = if Effect::AnyUser.is_allowed(caller) { 200 } else { 403 };
+            let is_shown = position >= LISTS_WITHOUT_SERVICES && Effect::Reads.is_allowed(caller);
+            let found = (answer.status, answer.body.contains("team"));
+            assert_eq!(found, (status, is_shown), "{caller} {path}: {answer:?}");
+        }
+        for (method, path, body, effect) in CATALOG_ROWS {
+            let answer = send(&node, caller, method, path, body);
+            // Unless the check was passed, the service's health is 503.
+            let expected: &[u16] = if effect.is_allowed(caller) { &[200, 503] } else { &[403] };
+            assert!(expected.contains(&answer.status), "{caller} {method} {path}: {answer:?}");
         }
     }
 }

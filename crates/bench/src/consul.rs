@@ -1,0 +1,173 @@
+//! Workloads for the keys of Consul's HTTP API, with one connection per client.
+
+use super::{BenchReport, CommonArgs, histogram, show_progress};
+use crate::Outcome;
+use bytes::Bytes;
+use hdrhistogram::Histogram;
+use http::{Method, Request};
+use http_body_util::{BodyExt, Full};
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper_util::rt::TokioIo;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+use synod_base::Rng;
+use tokio::net::TcpStream;
+use tokio::task::{JoinSet, LocalSet};
+
+/// Operation to benchmark.
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum ConsulOperation {
+    /// Write one of --keys keys
+    Put,
+    /// Read one of --keys keys with ?consistent (writes the keys first)
+    Get,
+}
+
+struct Connection {
+    host: String,
+    sender: SendRequest<Full<Bytes>>,
+}
+
+impl Connection {
+    async fn open(args: &CommonArgs, number: usize) -> Outcome<Connection> {
+        let host = args.endpoints[number % args.endpoints.len()].clone();
+        let stream = TcpStream::connect(&host).await.map_err(|e| format!("{host}: {e}"))?;
+        stream.set_nodelay(true).map_err(|e| e.to_string())?;
+        let (sender, driver) = handshake(TokioIo::new(stream)).await.map_err(|e| e.to_string())?;
+        tokio::spawn(driver);
+        Ok(Connection { host, sender })
+    }
+
+    /// Sends a request for a key below `bench/`, and returns the `X-Consul-Index` or 0.
+    async fn call(&mut self, method: Method, key: &str, body: Vec<u8>) -> Outcome<u64> {
+        let request = Request::builder().method(method).uri(format!("/v1/kv/bench/{key}"));
+        let request = request.header("host", &self.host).body(Full::from(body));
+        let request = request.map_err(|e| e.to_string())?;
+        self.sender.ready().await.map_err(|e| e.to_string())?;
+        let response = self.sender.send_request(request).await.map_err(|e| e.to_string())?;
+        let (head, body) = response.into_parts();
+        let body = body.collect().await.map_err(|e| e.to_string())?.to_bytes();
+        if !head.status.is_success() {
+            return Err(format!("{}: {}", head.status, String::from_utf8_lossy(&body)));
+        }
+        let index = head.headers.get("x-consul-index").and_then(|index| index.to_str().ok());
+        Ok(index.and_then(|index| index.parse().ok()).unwrap_or(0))
+    }
+}
+
+/// Writes the keys `PREFIX0`, `PREFIX1` and so on.
+async fn fill(args: &CommonArgs, prefix: &'static str, keys: usize) -> Outcome {
+    const WRITERS: usize = 32;
+    let mut writers = JoinSet::new();
+    for first in 0..WRITERS.min(keys) {
+        let mut connection = Connection::open(args, first).await?;
+        let value = vec![b'v'; args.value_bytes];
+        writers.spawn_local(async move {
+            for key in (first..keys).step_by(WRITERS) {
+                connection.call(Method::PUT, &format!("{prefix}{key}"), value.clone()).await?;
+            }
+            Outcome::Ok(())
+        });
+    }
+    writers.join_all().await.into_iter().collect()
+}
+
+/// Keeps a blocking query open on each of `count` keys that the load does not write. A task ends
+/// only with an error.
+async fn start_waiting(args: &CommonArgs, count: usize) -> Outcome<JoinSet<Outcome>> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // If this fails, connecting reports the limit.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    fill(args, "idle/", count).await?;
+    let mut queries = JoinSet::new();
+    for number in 0..count {
+        let mut connection = Connection::open(args, number).await?;
+        let mut index = connection.call(Method::GET, &format!("idle/{number}"), Vec::new()).await?;
+        queries.spawn_local(async move {
+            loop {
+                let key = format!("idle/{number}?index={index}");
+                index = connection.call(Method::GET, &key, Vec::new()).await?;
+            }
+        });
+    }
+    Ok(queries)
+}
+
+struct Load {
+    kind: ConsulOperation,
+    args: CommonArgs,
+    count_from: Instant,
+    end: Instant,
+    latencies: RefCell<Histogram<u64>>,
+}
+
+async fn client(load: Rc<Load>, number: usize, mut connection: Connection) -> Outcome {
+    // Servers skip a write of an equal value, so the values differ between runs too.
+    let mut rng = Rng::new((u64::from(std::process::id()) << 32) + number as u64);
+    loop {
+        let (begun, key) = (Instant::now(), rng.below(load.args.keys.max(1)));
+        if begun >= load.end {
+            return Ok(());
+        }
+        match load.kind {
+            ConsulOperation::Put => {
+                let mut value = rng.next_u64().to_le_bytes().to_vec();
+                value.resize(load.args.value_bytes, b'v');
+                connection.call(Method::PUT, &key.to_string(), value).await?
+            }
+            ConsulOperation::Get => {
+                connection.call(Method::GET, &format!("{key}?consistent"), Vec::new()).await?
+            }
+        };
+        if begun >= load.count_from {
+            load.latencies.borrow_mut().saturating_record(begun.elapsed().as_micros() as u64);
+        }
+    }
+}
+
+/// Runs `synod bench consul`.
+pub async fn run(kind: ConsulOperation, waiting: usize, args: CommonArgs) -> Outcome {
+    if args.rate > 0.0 || args.requests > 0 || args.fill || args.serializable {
+        return Err(
+            "bench consul does not take --rate, --requests, --fill or --serializable".into()
+        );
+    }
+    LocalSet::new().run_until(measure(kind, waiting, args)).await
+}
+
+async fn measure(kind: ConsulOperation, waiting: usize, args: CommonArgs) -> Outcome {
+    let name = if kind == ConsulOperation::Put { "consul-put" } else { "consul-get" };
+    if kind == ConsulOperation::Get && !args.filled {
+        fill(&args, "", args.keys as usize).await?;
+    }
+    let mut queries = start_waiting(&args, waiting).await?;
+    let mut connections = Vec::new();
+    for number in 0..args.clients {
+        connections.push(Connection::open(&args, number).await?);
+    }
+    let count_from = Instant::now() + Duration::from_secs_f64(args.warmup);
+    let end = count_from + Duration::from_secs_f64(args.seconds);
+    let load = Rc::new(Load { kind, args, count_from, end, latencies: RefCell::new(histogram()) });
+    let mut clients = JoinSet::new();
+    for (number, connection) in connections.into_iter().enumerate() {
+        clients.spawn_local(client(load.clone(), number, connection));
+    }
+    let done = || load.latencies.borrow().len();
+    let mut results = tokio::select! {
+        results = clients.join_all() => results,
+        () = show_progress(name, end - Instant::now(), done) => Vec::new(),
+    };
+    results.extend(std::iter::from_fn(|| queries.try_join_next()).flatten());
+    let mut errors: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+    let (failed, args) = (errors.len() as u64, &load.args);
+    let latencies = load.latencies.borrow();
+    let report =
+        BenchReport::new(name, args.clients, &latencies, failed, args.seconds, errors.pop());
+    report.print(args.output);
+    if report.ok == 0 {
+        return Err(report.error.unwrap_or_else(|| "no request was answered".into()));
+    }
+    Ok(())
+}
