@@ -471,6 +471,16 @@ groups:
           description: >-
             synod job status {{ $labels.service }} says what is wrong with each: it ends again and again, its
             checks fail, or no node has room.
+  - name: synod-services
+    interval: 15s
+    rules:
+      - alert: SynodServiceIncident
+        expr: max by (cluster, job, service) (synod_service_incident)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Clients suffer from a fault that most likely began at service {{ $labels.service }}'
+          description: 'synod explain service {{ $labels.service }} shows the impact and the evidence.'
   - name: synod-certificates
     interval: 1m
     rules:

@@ -402,6 +402,23 @@ tests:
           - {labels: '{alertname="SynodObjectsMissCopies"}', value: 1}
           - {labels: '{alertname="SynodObjectsDiskFull"}', value: 1}
 
+  - name: two nodes report one incident of a service
+    interval: 15s
+    input_series:
+      - series: 'synod_service_incident{job="synod-etcd",cluster="c",node="a",service="db"}'
+        values: '1x20'
+      - series: 'synod_service_incident{job="synod-etcd",cluster="c",node="b",service="db"}'
+        values: '1x20'
+    alert_rule_test:
+      - {eval_time: 30s, alertname: SynodServiceIncident}
+      - eval_time: 2m
+        alertname: SynodServiceIncident
+        exp_alerts:
+          - exp_labels: {severity: warning, job: synod-etcd, cluster: c, service: db}
+            exp_annotations:
+              summary: 'Clients suffer from a fault that most likely began at service db'
+              description: 'synod explain service db shows the impact and the evidence.'
+
   - name: jobs
     interval: 15s
     input_series:

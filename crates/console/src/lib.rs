@@ -7,12 +7,17 @@
 //!
 //! **Must not know**: how signals are collected, or how the diagnosis reaches a verdict.
 
+mod dashboard;
 mod pages;
 
 use bytes::Bytes;
+pub use dashboard::{
+    BUILTIN_DASHBOARDS, Dashboard, DashboardError, DashboardSummary, builtin_summaries,
+    check_dashboard_name,
+};
 use http::{HeaderValue, Response, StatusCode, header};
 pub use pages::{RootRedirect, is_root};
-use synod_diagnose_collector::{MTU_PROBE_BYTES, Recording, SIGNALS_PATH};
+use synod_diagnose_collector::{MTU_PROBE_BYTES, Recording, SIGNALS_PATH, WRITES_PATH};
 use synod_http::{Body, Caller, Request, RequiredAccess, Router, node_permission};
 
 /// Path at which a node serves its most recent log lines.
@@ -80,10 +85,17 @@ pub fn add_routes(router: &mut Router, recording: &Recording) {
         });
     };
     add_get("/synod/incidents", |record, _| json(&record.incidents()));
-    add_get("/synod/changes", |record, _| json(&record.changes()));
     add_get("/synod/checks", |record, request| {
         json(&record.check_transitions(&query_param(request, "service").unwrap_or_default()))
     });
+    let record = recording.clone();
+    router.route("/synod/changes", node_permission, move |_: Request, caller: Caller| {
+        std::future::ready(json(&record.changes(&caller.identity)))
+    });
+    let record = recording.clone();
+    let writes =
+        move |_: Request, _: Caller| std::future::ready(json(&record.members().local_writes()));
+    router.route(WRITES_PATH, |_| RequiredAccess::Root, writes);
     router.route(pages::CONSOLE_PATH, |_| RequiredAccess::Public, pages::serve);
 }
 

@@ -1,6 +1,6 @@
 //! The console's static files, and the redirect from `/`.
 
-use crate::{error_response, page};
+use crate::{BUILTIN_DASHBOARDS, builtin_summaries, error_response, json, page};
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
 use synod_http::{Api, Body, Caller, Rejection, Request, ResponseFuture, is_read_only};
@@ -26,6 +26,13 @@ pub(crate) async fn serve(request: Request, _: Caller) -> Response<Body> {
 fn static_file(path: &str) -> Response<Body> {
     let name = path.strip_prefix(CONSOLE_PATH).unwrap_or(path).trim_matches('/');
     let name = if name.is_empty() { "index.html" } else { name };
+    if name == "dashboards.json" {
+        return json(&builtin_summaries());
+    }
+    let dashboard = name.strip_prefix("dashboards/").and_then(|file| file.strip_suffix(".json"));
+    if let Some((_, text)) = BUILTIN_DASHBOARDS.iter().find(|one| Some(one.0) == dashboard) {
+        return page("application/json", Bytes::from_static(text.as_bytes()));
+    }
     let kind = match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",

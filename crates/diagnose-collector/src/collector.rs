@@ -2,7 +2,7 @@
 //! it. A member that shuts down reports its reason.
 
 use crate::sampler::{SignalSampler, format_id, unix_ms};
-use crate::{FetchFn, SIGNALS_PATH};
+use crate::{FetchFn, SIGNALS_PATH, WRITES_PATH};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 use synod_diagnose::{Node, NodeExit, Signals};
 use synod_kv_runtime::MemberHandle;
+use synod_kv_services::RareWrite;
 use tokio::net::TcpStream;
 
 /// How long a member's last signals are reused while it is too busy to respond but peers still hear
@@ -181,6 +182,41 @@ impl SignalCollector {
     /// Returns this node's signals.
     pub fn local_signals(&self) -> Signals {
         self.sampler.signals()
+    }
+
+    /// Returns this node's latest rare writes.
+    pub fn local_writes(&self) -> Vec<RareWrite> {
+        self.sampler.config.rare_writes.recent()
+    }
+
+    /// Fetches the rare writes that are newer than those `seen`, which has the time of each
+    /// member's latest one and is updated.
+    pub(crate) async fn new_writes(
+        &self,
+        nodes: &[Node],
+        seen: &mut BTreeMap<String, u64>,
+    ) -> Vec<RareWrite> {
+        seen.retain(|id, _| nodes.iter().any(|node| node.id == *id));
+        let mut all = Vec::new();
+        for node in nodes {
+            let latest_ms = node.signals.as_ref().map_or(0, |signals| signals.rare_write_ms);
+            let seen_ms = seen.get(&node.id).copied().unwrap_or(0);
+            // A member that is reached only through another would delay every round.
+            if latest_ms == 0 || latest_ms == seen_ms || !node.by.is_empty() {
+                continue;
+            }
+            let writes: Vec<RareWrite> = if self.is_local(node) {
+                self.local_writes()
+            } else {
+                let text = (self.fetch)(format!("{}{WRITES_PATH}", node.url)).await;
+                text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
+            };
+            if let Some(last) = writes.last() {
+                seen.insert(node.id.clone(), last.at_ms);
+            }
+            all.extend(writes.into_iter().filter(|write| write.at_ms > seen_ms));
+        }
+        all
     }
 
     /// Returns the recent decisions and slow requests of the named member.

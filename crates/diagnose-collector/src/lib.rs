@@ -24,9 +24,12 @@ use std::sync::Arc;
 use synod_diagnose::{JobSignals, MonitorFindings, SeriesUsage, ZooKeeperSignals};
 use synod_http::ServerStats;
 use synod_kv_runtime::MemberHandle;
+use synod_kv_services::RareWrites;
 
 /// Path at which a node serves its signals.
 pub const SIGNALS_PATH: &str = "/synod/signals";
+/// Path at which a node serves its latest writes to rarely written keys, files and objects.
+pub const WRITES_PATH: &str = "/synod/writes";
 
 /// Fetches a URL on another node's client port. Resolves to `None` if the node does not respond.
 pub type FetchFn =
@@ -47,6 +50,8 @@ pub struct CollectorConfig {
     pub settings: BTreeMap<String, String>,
     /// Lists objects to track in the timeline besides members, cells, users and services.
     pub tracked_objects: fn(&MemberHandle) -> TrackedObjects,
+    /// The writes that this node contributes to the timeline.
+    pub rare_writes: Arc<RareWrites>,
     /// Client statistics.
     pub clients: Arc<ServerStats>,
     /// Returns the job signals.

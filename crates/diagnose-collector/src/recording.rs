@@ -14,12 +14,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 use synod_base::NodeId;
 use synod_diagnose::{
-    ChangeEvent, ClusterRecord, Diagnosis, HealthTransition, IncidentHistory, IncidentRecord,
-    MonitorFindings, NO_INODES, ServiceSummary, Timeline, analyze_with, pick_successor,
-    trim_history,
+    ChangeEvent, ChangeKind, ClusterRecord, Diagnosis, HealthTransition, IncidentHistory,
+    IncidentRecord, MonitorFindings, NO_INODES, Node, ServiceSummary, Timeline, analyze_with,
+    pick_successor, trim_history,
 };
 use synod_diagnose_recorder::Recorder;
 use synod_kv_runtime::MemberHandle;
+use synod_kv_services::WriteTarget;
+use synod_kv_services::access::{AuthAction, Principal, RequiredAccess, authorize_caller};
 
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time, in seconds, between a record and the later moment it is used for.
@@ -159,6 +161,7 @@ impl Recording {
         let mut all_services: Vec<ServiceSummary> = Vec::new();
         let (mut service_scan, mut object_scan, mut applied) =
             (ScanPacer::new(), ScanPacer::new(), None);
+        let mut seen_writes = BTreeMap::new();
         loop {
             tokio::time::sleep(RECORD_INTERVAL).await;
             // A flapping check can settle without any write, so force a rescan.
@@ -185,8 +188,9 @@ impl Recording {
                     object_scan.end(opened);
                 }
             }
-            self.track_changes(unix_ms(now), seen);
+            self.track_writes(&all, &mut seen_writes).await;
             let findings = (self.0.findings)();
+            self.track_changes(unix_ms(now), seen, &findings);
             let diagnosis = analyze_with(all, &all_services, &findings);
             let (opened, ended) = self.history().observe(unix_ms(now), &diagnosis);
             let is_due =
@@ -195,20 +199,7 @@ impl Recording {
                 saved_at = Instant::now();
                 self.enqueue(|| WriterMessage::Incidents(self.incidents(), unix_ms(now)));
             }
-            for IncidentRecord { incident, .. } in opened {
-                tracing::warn!(
-                    cause = incident.cause.as_str(),
-                    node = incident.node,
-                    "an incident began"
-                );
-            }
-            for IncidentRecord { incident, .. } in ended {
-                tracing::info!(
-                    cause = incident.cause.as_str(),
-                    node = incident.node,
-                    "an incident ended"
-                );
-            }
+            log_incidents(&opened, &ended);
             let events = handle.events_after(since);
             since = events.last().map_or(since, |event| event.at);
             let describe = |event: String| replace_ids(event, &diagnosis.nodes);
@@ -240,10 +231,25 @@ impl Recording {
         }
     }
 
+    /// Adds the members' new writes of rarely written data to the timeline.
+    async fn track_writes(&self, nodes: &[Node], seen: &mut BTreeMap<String, u64>) {
+        self.0.members.sampler.config.rare_writes.decay(Instant::now());
+        for write in self.0.members.new_writes(nodes, seen).await {
+            let kind = match write.target {
+                WriteTarget::Key => ChangeKind::Key,
+                WriteTarget::File => ChangeKind::File,
+                WriteTarget::Object => ChangeKind::Object,
+            };
+            let verb = if write.deleted { "deleted" } else { "written" };
+            self.timeline().observe_write(write.at_ms, kind, &write.name, verb, &write.author);
+        }
+    }
+
     /// Adds any changes in `objects` to the timeline, and saves the timeline if it changed.
-    fn track_changes(&self, at_ms: u64, objects: TrackedObjects) {
+    fn track_changes(&self, at_ms: u64, objects: TrackedObjects, findings: &MonitorFindings) {
         let mut timeline = self.timeline();
         objects.into_iter().for_each(|(kind, all)| timeline.observe_objects(at_ms, kind, all));
+        timeline.observe_verdicts(at_ms, &findings.verdicts);
         if timeline.take_unsaved() {
             self.enqueue(|| WriterMessage::Timeline(timeline.clone()));
         }
@@ -340,9 +346,14 @@ impl Recording {
         all
     }
 
-    /// Returns the changes, newest first.
-    pub fn changes(&self) -> Vec<ChangeEvent> {
-        self.timeline().all()
+    /// Returns the changes that a caller may see, newest first.
+    pub fn changes(&self, caller: &Principal) -> Vec<ChangeEvent> {
+        let (published, root) = (self.0.members.handle.published(), RequiredAccess::Root);
+        let is_root =
+            authorize_caller(published.users(), caller, None, None, AuthAction::Call(root)).is_ok();
+        let mut all = self.timeline().all();
+        all.retain(|change| is_root || !change.kind.names_data());
+        all
     }
 
     /// Diagnoses the cluster now, with each incident's start time and the change that preceded it.
@@ -381,6 +392,15 @@ impl Recording {
         body["at_ms"] = at_ms.into();
         body["events"] = serde_json::json!(events);
         Ok(body)
+    }
+}
+
+fn log_incidents(opened: &[IncidentRecord], ended: &[IncidentRecord]) {
+    for IncidentRecord { incident, .. } in opened {
+        tracing::warn!(cause = incident.cause.as_str(), node = incident.node, "an incident began");
+    }
+    for IncidentRecord { incident, .. } in ended {
+        tracing::info!(cause = incident.cause.as_str(), node = incident.node, "an incident ended");
     }
 }
 

@@ -77,7 +77,7 @@ struct SampleHistory {
 #[derive(Clone)]
 pub(crate) struct SignalSampler {
     handle: MemberHandle,
-    config: CollectorConfig,
+    pub(crate) config: CollectorConfig,
     history: Arc<Mutex<SampleHistory>>,
     /// The previous run's shutdown reason.
     pub(crate) previous_exit: Arc<OnceLock<String>>,
@@ -364,6 +364,7 @@ impl SignalSampler {
             votes: !handle.is_learner(),
             rebuild_reason: lost_state(handle),
             snapshots: snapshots(handle),
+            rare_write_ms: self.config.rare_writes.latest_ms(),
             applied: published.applied(),
             revision: published.revision(),
             writing_ms: handle.metrics().journal_writing.age().as_millis() as u64,

@@ -4,6 +4,7 @@ use crate::graph::CallGraph;
 use crate::ranking::Candidate;
 use crate::score::{Deviation, Series};
 use crate::signal::{Kind, Signal};
+use std::collections::BTreeMap;
 
 /// The origin is probable if its score is this many times the next one's.
 const PROBABLE_RATIO: f64 = 1.5;
@@ -11,6 +12,8 @@ const PROBABLE_RATIO: f64 = 1.5;
 const SHOWN_POINTS_MIN: f64 = 1.5;
 /// Maximum figures, and maximum services, in each part of a verdict.
 const SHOWN_MAX: usize = 3;
+/// Maximum deviations of each candidate in a fingerprint.
+const FINGERPRINT_MAX: usize = 5;
 /// Maximum other candidates in a verdict.
 pub(crate) const RUNNERS_UP_MAX: usize = 2;
 
@@ -35,6 +38,9 @@ pub struct Verdict {
     pub runners_up: Vec<String>,
     /// What the ranking could not take into account.
     pub blind_spots: Vec<String>,
+    /// The leading candidates' deviations by service and signal, in hundredths of a point. A fall
+    /// is negative.
+    pub fingerprint: BTreeMap<String, i32>,
 }
 
 /// The inputs of a ranking.
@@ -108,7 +114,21 @@ impl Context<'_> {
             evidence,
             runners_up: others.iter().take(RUNNERS_UP_MAX).map(runner_up).collect(),
             blind_spots: self.blind_spots(origin, is_unlinked),
+            fingerprint: self.fingerprint(candidates),
         })
+    }
+
+    fn fingerprint(&self, candidates: &[&Candidate<'_>]) -> BTreeMap<String, i32> {
+        let mut all = BTreeMap::new();
+        for candidate in candidates.iter().take(1 + RUNNERS_UP_MAX) {
+            let strong = candidate.evidence.iter().filter(|one| one.points >= SHOWN_POINTS_MIN);
+            for one in strong.take(FINGERPRINT_MAX) {
+                let sign = if one.usual.is_some_and(|usual| one.now < usual) { -1.0 } else { 1.0 };
+                let name = format!("{} of {}", self.signals[one.series].name, candidate.owner);
+                all.insert(name, (sign * one.points * 100.0) as i32);
+            }
+        }
+        all
     }
 
     fn blind_spots(&self, origin: &str, is_unlinked: bool) -> Vec<String> {

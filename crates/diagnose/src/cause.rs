@@ -131,6 +131,17 @@ causes! {
     WorkerDiskFull = "worker disk full",
 }
 
+impl Cause {
+    /// Returns whether the location of its incidents is a user's service.
+    pub fn is_about_service(self) -> bool {
+        use Cause::{BadVersion, CheckFlaps, ClientsSuffer, InstanceFailsRequests, ServiceDown};
+        matches!(
+            self,
+            ServiceDown | BadVersion | CheckFlaps | ClientsSuffer | InstanceFailsRequests
+        )
+    }
+}
+
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())

@@ -22,6 +22,7 @@ mod load;
 mod lost_state;
 mod machine;
 mod proxies;
+mod recurrence;
 mod remediation;
 mod restarts;
 mod sealing;
@@ -41,6 +42,9 @@ pub use exhaustion::NO_INODES;
 pub use health_checks::{CheckHistory, CheckResult, HealthTransition};
 pub use history::{IncidentHistory, IncidentRecord, trim_history};
 pub use proxies::EXPOSED_PROXIES;
+pub use recurrence::{
+    Fingerprint, INCIDENT_NOTES, IncidentMemory, KnownIncident, NOTE_BYTES_MAX, NOTES_MAX,
+};
 pub use remediation::pick_successor;
 pub use sealing::SealingProblem;
 pub use signals::{

@@ -128,6 +128,8 @@ pub struct Signals {
     /// Snapshots of the first cell that it is sending.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub snapshots: Vec<SnapshotTransfer>,
+    /// The time of its latest write to a rarely written key, file or object; 0 if none.
+    pub rare_write_ms: u64,
 }
 
 /// A snapshot that a node is sending.

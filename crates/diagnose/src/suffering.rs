@@ -5,6 +5,7 @@
 
 use crate::cause::Cause;
 use crate::diagnosis::{Certainty, Incident, Warning};
+use crate::recurrence::{self, Fingerprint, KnownIncident};
 use crate::signals::ServiceSummary;
 use serde::{Deserialize, Serialize};
 
@@ -56,6 +57,27 @@ pub struct ServiceVerdict {
     pub runners_up: Vec<String>,
     /// What the ranking could not take into account.
     pub blind_spots: Vec<String>,
+    /// Its strongest deviations, by which a recurrence is recognised.
+    pub fingerprint: Fingerprint,
+    /// What somebody wrote about this incident; empty if nothing.
+    pub note: String,
+    /// An earlier incident that resembles it.
+    pub precedent: Option<KnownIncident>,
+}
+
+impl ServiceVerdict {
+    /// Returns whether a service is the origin or suffers.
+    pub fn involves(&self, service: &str) -> bool {
+        self.origin == service || self.suffering.iter().any(|name| name == service)
+    }
+
+    /// Returns the summary, the harm, the strongest evidence and any note in one line.
+    pub fn one_line(&self) -> String {
+        let cause = self.evidence.iter().find(|line| !self.harm.contains(line.as_str()));
+        let details = [&self.harm].into_iter().chain(cause).cloned();
+        let details: Vec<String> = details.chain(recurrence::evidence(self)).collect();
+        format!("{}: {}", self.summary, details.join("; "))
+    }
 }
 
 /// Returns the services with their observed calls added to the declared dependencies.
@@ -100,6 +122,7 @@ fn incident(verdict: &ServiceVerdict, machine: Option<&Incident>) -> Incident {
     if !verdict.blind_spots.is_empty() {
         evidence.push(format!("not visible: {}", verdict.blind_spots.join("; ")));
     }
+    evidence.extend(recurrence::evidence(verdict));
     let look = format!("read the output of {origin}: `synod job logs {origin}`, if it is deployed");
     Incident {
         cause: Cause::ClientsSuffer,

@@ -4,6 +4,7 @@
 
 use crate::diagnosis::{GRACEFUL_STOP, reporting};
 use crate::signals::{Node, Signals};
+use crate::suffering::ServiceVerdict;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -18,6 +19,9 @@ const LOAD_RATE: f64 = 20.0;
 const LOAD_TTL_MS: u64 = 3_600_000;
 /// The drift between wall clock and process uptime that counts as a clock jump, ms.
 const CLOCK_JUMP_MS: u64 = 2_000;
+/// A rollback is often faster than the ranking, so a verdict that comes this much later still
+/// belongs to it, ms.
+const VERDICT_LAG_MS: u64 = 60_000;
 
 /// The kind of a change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -55,6 +59,23 @@ pub enum ChangeKind {
     Bucket,
     /// A client began a new, frequent request pattern.
     Load,
+    /// A batch job was submitted.
+    Job,
+    /// A new version of a deployed service was rolled back.
+    Rollback,
+    /// A rarely written key changed.
+    Key,
+    /// A rarely written file changed.
+    File,
+    /// A rarely written object changed.
+    Object,
+}
+
+impl ChangeKind {
+    /// Returns whether changes of this kind name users' data, which only root may see in full.
+    pub fn names_data(self) -> bool {
+        matches!(self, ChangeKind::Key | ChangeKind::File | ChangeKind::Object)
+    }
 }
 
 /// One change.
@@ -69,6 +90,9 @@ pub struct ChangeEvent {
     pub object: String,
     /// A one-sentence description.
     pub what: String,
+    /// For a rollback, the ranked verdict about the service at that time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verdict: Option<String>,
 }
 
 impl ChangeEvent {
@@ -139,7 +163,7 @@ impl Timeline {
             let oldest = self.changes.iter().position(|change| Some(change.kind) == most);
             self.changes.remove(oldest.unwrap_or_default());
         }
-        self.changes.push(ChangeEvent { at_ms, kind, object: object.into(), what });
+        self.changes.push(ChangeEvent { at_ms, kind, object: object.into(), what, verdict: None });
         self.unsaved = true;
     }
 
@@ -158,19 +182,56 @@ impl Timeline {
             let name = name.trim_end();
             let what = match previous.get(object) {
                 None if !is_complete => continue,
+                Some(before) if before == state => continue,
+                _ if kind == ChangeKind::Job => format!("{name} was submitted"),
+                _ if kind == ChangeKind::Rollback => format!("Deployment {object} {state}"),
                 None if state.is_empty() => format!("{name} is new"),
                 None => format!("{name} is new: {state}"),
-                Some(before) if before == state => continue,
                 Some(before) if before.is_empty() => format!("{name}: {state}"),
                 Some(before) if state.is_empty() => format!("{name}: no longer {before}"),
                 Some(before) => format!("{name}: {state} (before: {before})"),
             };
             self.record(at_ms, kind, object, what);
         }
-        // A service that lost its instances is a fault, not a deliberate change.
+        // A service that lost its instances is a fault, not a deliberate change. Jobs and
+        // rollbacks are events, which merely leave the observed set.
         let gone = previous.keys().filter(|object| !now.contains_key(*object));
-        for object in gone.filter(|_| is_complete && kind != ChangeKind::Service) {
+        let is_silent =
+            matches!(kind, ChangeKind::Service | ChangeKind::Job | ChangeKind::Rollback);
+        for object in gone.filter(|_| is_complete && !is_silent) {
             self.record(at_ms, kind, object, format!("{noun} {object} was removed"));
+        }
+    }
+
+    /// Records a write to a key, file or object, unless it is already recorded. `author` may be
+    /// empty.
+    pub fn observe_write(
+        &mut self,
+        at_ms: u64,
+        kind: ChangeKind,
+        name: &str,
+        verb: &str,
+        author: &str,
+    ) {
+        let is_same =
+            |one: &ChangeEvent| one.at_ms == at_ms && one.kind == kind && one.object == name;
+        if !self.changes.iter().any(is_same) {
+            let by = if author.is_empty() { String::new() } else { format!(" by {author}") };
+            self.record(at_ms, kind, name, format!("{kind:?} {name} was {verb}{by}"));
+        }
+    }
+
+    /// Attaches the current verdicts to the recent rollbacks of the services that they involve.
+    pub fn observe_verdicts(&mut self, at_ms: u64, verdicts: &[ServiceVerdict]) {
+        for change in &mut self.changes {
+            if change.kind == ChangeKind::Rollback
+                && change.verdict.is_none()
+                && at_ms.abs_diff(change.at_ms) <= VERDICT_LAG_MS
+                && let Some(verdict) = verdicts.iter().find(|one| one.involves(&change.object))
+            {
+                change.verdict = Some(verdict.one_line());
+                self.unsaved = true;
+            }
         }
     }
 
@@ -333,6 +394,29 @@ mod tests {
         ];
         assert_eq!(words(&timeline), all);
         assert_eq!((timeline.changes[0].at_ms, timeline.changes[1].at_ms), (1_500, 4_200));
+    }
+
+    #[test]
+    fn jobs_rollbacks_and_writes_are_recorded_once() {
+        let mut timeline = Timeline::default();
+        let rolled_back = "was rolled back from version 2";
+        for (kind, state) in [(ChangeKind::Job, "17"), (ChangeKind::Rollback, rolled_back)] {
+            for count in [0, 1, 1, 0] {
+                timeline.observe_objects(1, kind, vec![("a".into(), state.into()); count]);
+            }
+        }
+        (0..2).for_each(|_| timeline.observe_write(2, ChangeKind::File, "f", "written", "ann"));
+        let all = [
+            "Job a was submitted",
+            "Deployment a was rolled back from version 2",
+            "File f was written by ann",
+        ];
+        assert_eq!(words(&timeline), all);
+        let verdicts = [ServiceVerdict { origin: "a".into(), ..ServiceVerdict::default() }];
+        for (at_ms, count) in [(2 * VERDICT_LAG_MS, 0), (VERDICT_LAG_MS, 1)] {
+            timeline.observe_verdicts(at_ms, &verdicts);
+            assert_eq!(timeline.changes.iter().filter(|one| one.verdict.is_some()).count(), count);
+        }
     }
 
     #[test]

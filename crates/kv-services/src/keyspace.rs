@@ -6,6 +6,7 @@ use crate::failure_detector::{SilenceDetector, SilenceMetrics};
 use crate::file::FileMetrics;
 use crate::lease::RenewalBatcher;
 use crate::queue_reads::QueueReads;
+use crate::rare_writes::{RareWrites, current_author};
 use crate::sealing::{MasterKeys, Sealer};
 use crate::txn_recovery::TxnRecovery;
 use crate::waiters::Waiters;
@@ -69,6 +70,7 @@ struct Inner {
     changes: watch::Receiver<u64>,
     jobs: Arc<LeaderJobs>,
     sealer: Sealer,
+    rare_writes: Arc<RareWrites>,
     /// Background tasks, aborted on drop.
     _tasks: JoinSet<()>,
 }
@@ -91,14 +93,15 @@ impl Keyspace {
         let (tx, changes) = watch::channel(0);
         let mut tasks = JoinSet::new();
         tasks.spawn(follow_changes(handle.clone(), tx));
-        let shared = (handle.clone(), silences, changes, jobs, sealer);
+        let (first, rare_writes) = (handle.clone(), Arc::default());
+        let shared = Shared { first, silences, changes, jobs, sealer, rare_writes };
         Keyspace::from_shared(handle, request_bytes_max, shared, tasks)
     }
 
     fn from_shared(
         handle: MemberHandle,
         request_bytes_max: usize,
-        (first, silences, changes, jobs, sealer): Shared,
+        Shared { first, silences, changes, jobs, sealer, rare_writes }: Shared,
         mut tasks: JoinSet<()>,
     ) -> Keyspace {
         let waiters = Waiters::new(handle.clone());
@@ -119,6 +122,7 @@ impl Keyspace {
             changes,
             jobs,
             sealer,
+            rare_writes,
             _tasks: tasks,
         }))
     }
@@ -137,9 +141,14 @@ impl Keyspace {
             return Ok(cell.clone());
         }
         drop(others);
-        let Inner { first, silences, changes, jobs, sealer, .. } = &*self.0;
-        let shared =
-            (first.clone(), silences.clone(), changes.clone(), jobs.clone(), sealer.clone());
+        let shared = Shared {
+            first: self.0.first.clone(),
+            silences: self.0.silences.clone(),
+            changes: self.0.changes.clone(),
+            jobs: self.0.jobs.clone(),
+            sealer: self.0.sealer.clone(),
+            rare_writes: self.0.rare_writes.clone(),
+        };
         let cell = Keyspace::from_shared(handle, self.0.request_bytes_max, shared, JoinSet::new());
         let mut others = self.0.others.write().unwrap_or_else(|e| e.into_inner());
         // Drop the keyspaces of removed cells.
@@ -155,6 +164,11 @@ impl Keyspace {
     /// Returns the sealer, which encrypts and decrypts secrets.
     pub fn sealer(&self) -> &Sealer {
         &self.0.sealer
+    }
+
+    /// Returns the node's latest writes to rarely written keys, in any cell.
+    pub fn rare_writes(&self) -> &Arc<RareWrites> {
+        &self.0.rare_writes
     }
 
     /// Returns the users and roles, which all cells share.
@@ -245,7 +259,9 @@ impl Keyspace {
         let permit = |users: &AuthStore| {
             if users.enabled { self.permit_command(users, command) } else { Ok(()) }
         };
-        self.commit_with_limit(command, self.0.request_bytes_max, permit).await
+        let done = self.commit_with_limit(command, self.0.request_bytes_max, permit).await?;
+        self.0.rare_writes.observe(command, &done.0, &current_author);
+        Ok(done)
     }
 
     /// Like [`Keyspace::commit`], for a subsystem with its own permissions, which apply even with
@@ -305,9 +321,15 @@ impl Keyspace {
     }
 }
 
-/// The state shared by all cells of a node: the first cell's member, silence metrics, the change
-/// channel, leader jobs and the sealer.
-type Shared = (MemberHandle, Arc<SilenceMetrics>, watch::Receiver<u64>, Arc<LeaderJobs>, Sealer);
+/// The state shared by all cells of a node.
+struct Shared {
+    first: MemberHandle,
+    silences: Arc<SilenceMetrics>,
+    changes: watch::Receiver<u64>,
+    jobs: Arc<LeaderJobs>,
+    sealer: Sealer,
+    rare_writes: Arc<RareWrites>,
+}
 
 /// Polls the cell directory and users, and counts their changes.
 async fn follow_changes(first: MemberHandle, changes: watch::Sender<u64>) {

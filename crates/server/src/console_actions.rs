@@ -7,24 +7,28 @@
 //!   [`CSRF_HEADER`], and browsers send that header cross-origin only if the server allows it, which none
 //!   does.
 
-use crate::Outcome;
 use crate::monitor::members_job;
 use crate::settings::Settings;
+use crate::{Outcome, dashboards};
 use http::{Method, StatusCode};
 use serde_json::json;
+use std::str::FromStr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use synod_client::{Access, Client};
+use synod_console::query_param;
 use synod_http::{Caller, InProcess, Request, Router, respond};
-use synod_jobs::{Drain, JobClient};
+use synod_jobs::{Drain, Job, JobClient};
 use synod_kv_coordination::{JOBS, RequiredAccess};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_state::KeyPermission;
 
 const PATH_PREFIX: &str = "/synod/action/";
 const CSRF_HEADER: &str = "synod-action";
-/// Job actions. The only other action is `transfer_leadership`.
-const JOB_ACTIONS: [&str; 4] = ["stop", "restart", "drain", "undrain"];
+/// The actions on jobs and their nodes.
+const JOB_ACTIONS: [&str; 6] = ["stop", "restart", "scale", "revert", "drain", "undrain"];
+const LEAD: &str = "lead";
+const SAVE_PANEL: &str = "save-panel";
 /// Action timeout. A restart waits for tasks, which have five seconds to stop before they are
 /// killed.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(8);
@@ -46,8 +50,56 @@ fn action_name(request: &Request) -> &str {
 fn permission(request: &Request) -> RequiredAccess {
     if JOB_ACTIONS.contains(&action_name(request)) {
         RequiredAccess::Api(JOBS, KeyPermission::Write)
+    } else if action_name(request) == SAVE_PANEL {
+        // The dashboard's keys are written on behalf of the caller.
+        RequiredAccess::User
     } else {
         RequiredAccess::Root
+    }
+}
+
+/// The arguments of an action, from its query string.
+struct Arguments {
+    count: Option<u32>,
+    /// The range of a service that scales by load.
+    range: Option<(u32, u32)>,
+    version: Option<u64>,
+    title: String,
+    query: String,
+    unit: String,
+}
+
+fn number<T: FromStr>(request: &Request, name: &str) -> Outcome<Option<T>> {
+    let parse = |text: String| text.parse::<T>().map_err(|_| format!("invalid {name} {text:?}"));
+    query_param(request, name).map(parse).transpose()
+}
+
+impl Arguments {
+    fn parse(request: &Request) -> Outcome<Arguments> {
+        let text = |name: &str| query_param(request, name).unwrap_or_default();
+        Ok(Arguments {
+            count: number(request, "count")?,
+            range: number::<u32>(request, "min")?.zip(number::<u32>(request, "max")?),
+            version: number(request, "version")?,
+            title: text("title"),
+            query: text("query"),
+            unit: text("unit"),
+        })
+    }
+
+    /// Returns a service with its new size. It keeps scaling by load if it did.
+    fn resize(&self, job: Option<&Job>) -> Outcome<Job> {
+        let mut job = job.ok_or("there is no such service")?.clone();
+        match (&mut job.scaling, self.count, self.range) {
+            (None, Some(count @ 1..), None) => job.count = count,
+            (Some(scaling), None, Some((min, max))) if min <= max => {
+                (scaling.min, scaling.max) = (min, max);
+                job.count = scaling.clamp_count(job.count);
+            }
+            (None, ..) => return Err("expected a count of at least 1".into()),
+            (Some(_), ..) => return Err("the service scales by load: expected min <= max".into()),
+        }
+        Ok(job)
     }
 }
 
@@ -81,9 +133,10 @@ impl ConsoleActions {
 
     async fn execute(&self, request: Request, caller: Caller) -> Result<(), (StatusCode, String)> {
         let action = action_name(&request).to_owned();
-        if action != "lead" && !JOB_ACTIONS.contains(&&*action) {
+        if ![LEAD, SAVE_PANEL].contains(&&*action) && !JOB_ACTIONS.contains(&&*action) {
+            let known = JOB_ACTIONS.join(", ");
             let why =
-                format!("unknown action {action:?}; expected lead, {}", JOB_ACTIONS.join(", "));
+                format!("unknown action {action:?}; expected {known}, {LEAD} or {SAVE_PANEL}");
             return Err((StatusCode::NOT_FOUND, why));
         }
         if request.method() != Method::POST || !request.headers().contains_key(CSRF_HEADER) {
@@ -92,13 +145,14 @@ impl ConsoleActions {
                 format!("send a POST with the header {CSRF_HEADER}"),
             ));
         }
-        let name = synod_console::query_param(&request, "name");
+        let name = query_param(&request, "name");
         let name =
             name.ok_or((StatusCode::BAD_REQUEST, "the query parameter `name` is missing".into()))?;
+        let arguments = Arguments::parse(&request).map_err(|why| (StatusCode::BAD_REQUEST, why))?;
         let done = async {
             match &*action {
-                "lead" => self.transfer_leadership(&name).await,
-                _ => self.run_job_action(&action, &name, caller.clone()).await,
+                LEAD => self.transfer_leadership(&name).await,
+                _ => self.run_as(caller.clone(), &action, &name, &arguments).await,
             }
         };
         let late = |_| {
@@ -120,15 +174,29 @@ impl ConsoleActions {
         Ok(())
     }
 
-    async fn run_job_action(&self, action: &str, name: &str, caller: Caller) -> Outcome {
+    /// Runs an action that writes keys on behalf of the caller.
+    async fn run_as(
+        &self,
+        caller: Caller,
+        action: &str,
+        name: &str,
+        arguments: &Arguments,
+    ) -> Outcome {
         let in_process = self.in_process.get().ok_or("this node is still starting")?.clone();
         let access = Access::default().with_inside(move || in_process.connect_for(&caller));
         // The address is a placeholder and is never dialed.
         let client = Client::connect_as(["localhost:1"], &access).await;
-        let jobs = JobClient::new(client.map_err(|e| e.to_string())?);
+        let client = client.map_err(|e| e.to_string())?;
+        if action == SAVE_PANEL {
+            let Arguments { title, query, unit, .. } = arguments;
+            return dashboards::add_panel(&client, name, title, query, unit).await;
+        }
+        let jobs = JobClient::new(client);
         let done = match action {
             "stop" => jobs.stop(name).await,
             "restart" => jobs.restart(name).await.map(drop),
+            "scale" => jobs.deploy(name, false, |job| arguments.resize(job)).await.map(drop),
+            "revert" => jobs.revert(name, arguments.version).await.map(drop),
             _ => jobs.drain(name, (action == "drain").then(Drain::default)).await,
         };
         done.map_err(|e| e.to_string())

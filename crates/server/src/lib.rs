@@ -8,6 +8,7 @@ pub mod config;
 mod console_actions;
 mod consul;
 mod consul_registrar;
+pub mod dashboards;
 mod etcd_command;
 mod etcd_log_format;
 pub mod job_agent;
@@ -26,6 +27,7 @@ mod series_limit;
 mod series_reports;
 mod service_ranking;
 mod service_signals;
+mod service_usage;
 mod setting_value;
 pub mod settings;
 mod timeline;
@@ -42,6 +44,7 @@ pub use proxy::{
 };
 pub use security::certificates::{CertificateArgs, ClusterFileArgs};
 pub use security::guard::guard;
+pub use service_usage::{CallUsage, InstanceUsage, ServiceUsage, USAGE_PATH};
 pub use synod_diagnose_collector::load_timeline;
 pub use worker::{WorkerArgs, run as run_worker};
 
@@ -49,12 +52,13 @@ use synod_metrics::Family;
 use synod_supervisor::Outcome;
 
 /// All of a node's metric families, grouped by component.
-pub const METRICS: [&[Family]; 9] = [
+pub const METRICS: [&[Family]; 10] = [
     synod_api_etcd::METRICS,
     synod_kv_runtime::METRICS,
     synod_kv_services::METRICS,
     synod_http::METRICS,
     synod_monitor::METRICS,
+    service_ranking::METRICS,
     job_api::status::METRICS,
     object_store::METRICS,
     synod_api_zookeeper::METRICS,

@@ -54,6 +54,7 @@ pub fn route(router: &mut Router, monitor: &Monitor, own: (&str, &MemberHandle, 
     let shown = monitor.clone();
     router.register_metrics(move |page| shown.write_metrics(page));
     series_reports::route(router, monitor);
+    crate::service_usage::route(router, monitor);
     for path in Monitor::PATHS {
         let (monitor, own) = (monitor.clone(), own.clone());
         router.route(path, permission, move |request: Request, _: Caller| {

@@ -285,6 +285,7 @@ async fn start_apis(
     crate::log_tail::route(&mut router);
     let actions = ConsoleActions::route(&mut router, handle, settings);
     let config = collector_config(context, load.clone(), zookeeper.clone(), everywhere.clone());
+    crate::service_ranking::publish(&router, monitor, &config.findings);
     let recording = synod_diagnose_collector::start(handle, fetch, &config);
     synod_console::add_routes(&mut router, &recording);
     etcd.set_disk_space_probe(disk_space_check(settings, &recording));
@@ -328,6 +329,7 @@ fn collector_config(
         quota_bytes: settings.quota_bytes,
         settings: timeline::settings(settings),
         tracked_objects: timeline::tracked_objects,
+        rare_writes: keyspace.rare_writes().clone(),
         clients: clients.clone(),
         jobs: Arc::new(move || jobs.signals()),
         zookeeper: Arc::new(move || {

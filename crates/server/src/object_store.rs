@@ -271,7 +271,10 @@ impl Keyspace for MemberKeyspace {
                 _ => Ok(()),
             };
             let command = Command::Txn(change.into_txn());
-            match self.0.commit_if_permitted(&command, permit).await.map_err(to_fault)? {
+            let done = self.0.commit_if_permitted(&command, permit).await.map_err(to_fault)?;
+            let author = || by.as_ref().map_or(String::new(), |(user, _)| user.clone());
+            self.0.rare_writes().observe(&command, &done.0, &author);
+            match done {
                 (Done::Txn(done), _) => Ok(done.succeeded),
                 (other, _) => {
                     Err(KeyspaceError::Corrupt(format!("unexpected transaction result: {other:?}")))

@@ -4,48 +4,67 @@ use crate::service_signals::{self, CALLER, CALLS, SERVICE};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use synod_diagnose::{MonitorFindings, ServiceVerdict};
+use synod_diagnose::{
+    INCIDENT_NOTES, IncidentMemory, KnownIncident, MonitorFindings, NOTES_MAX, ServiceVerdict,
+};
 use synod_diagnose_ranker::{Observation, PAST_ROUNDS, ROUND_MS, SERIES_MAX, Tracker, Verdict};
+use synod_http::Router;
+use synod_kv_coordination::prefix_range;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::registry;
+use synod_metrics::{Family, MetricsPage, gauge};
 use synod_monitor::Monitor;
 use synod_promql::{Labels, Limits, QueryRange, QueryValue, SeriesSource};
 
 const FIRING_ALERTS: &str = r#"count by (alertname) (ALERTS{alertstate="firing"})"#;
 /// Maximum samples that one query may hold in memory.
 const QUERY_SAMPLES_MAX: usize = 5_000_000;
+/// Maximum bytes of notes that are read for one service.
+const NOTES_BYTES_MAX: usize = 128 << 10;
+
+/// The metric families of the ranking.
+pub(crate) const METRICS: &[Family] = &[gauge(
+    "synod_service_incident",
+    "1 for each service at which an ongoing incident most likely began.",
+)];
+
+/// Returns the latest findings.
+type FindingsFn = Arc<dyn Fn() -> MonitorFindings + Send + Sync>;
 
 /// Pairs of caller and callee.
 type Calls = Vec<(String, String)>;
 
 /// Ranks the services every round until the returned callback is dropped. Must be called within a
 /// Tokio runtime.
-pub(crate) fn watch(
-    monitor: Option<Monitor>,
-    handle: MemberHandle,
-) -> Arc<dyn Fn() -> MonitorFindings + Send + Sync> {
+pub(crate) fn watch(monitor: Option<Monitor>, handle: MemberHandle) -> FindingsFn {
     let Some(monitor) = monitor else { return Arc::new(MonitorFindings::default) };
     let latest = Arc::<Mutex<MonitorFindings>>::default();
     let watched = Arc::downgrade(&latest);
     tokio::spawn(async move {
-        let mut tracker = None;
+        let mut state: Option<(Tracker, IncidentMemory)> = None;
         loop {
             tokio::time::sleep(Duration::from_millis(ROUND_MS)).await;
             let Some(latest) = watched.upgrade() else { return };
             if !monitor.is_ready() {
                 continue;
             }
-            let (monitor, handle, previous) = (monitor.clone(), handle.clone(), tracker.take());
+            let (monitor, handle, previous) = (monitor.clone(), handle.clone(), state.take());
             let round = tokio::task::spawn_blocking(move || {
                 let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
                 let now_ms = now.as_millis() as u64;
-                let mut tracker = previous.unwrap_or_else(|| replay(&monitor, now_ms));
-                let found = run_round(&mut tracker, &monitor, now_ms, || declared_calls(&handle));
-                (tracker, found)
+                let (mut tracker, mut memory) = previous
+                    .unwrap_or_else(|| (replay(&monitor, now_ms), IncidentMemory::default()));
+                let mut found =
+                    run_round(&mut tracker, &monitor, now_ms, || declared_calls(&handle));
+                for verdict in &mut found.verdicts {
+                    let notes = notes(&handle, &verdict.origin);
+                    memory.recognise(verdict, &notes);
+                }
+                ((tracker, memory), found)
             });
             let found = match round.await {
                 Ok((next, found)) => {
-                    tracker = Some(next);
+                    state = Some(next);
                     found
                 }
                 Err(e) => MonitorFindings { problem: Some(e.to_string()), ..Default::default() },
@@ -54,6 +73,33 @@ pub(crate) fn watch(
         }
     });
     Arc::new(move || latest.lock().unwrap_or_else(PoisonError::into_inner).clone())
+}
+
+/// Exports the verdicts as a metric, and adds them to the notifications of alerts about services.
+pub(crate) fn publish(router: &Router, monitor: Option<&Monitor>, findings: &FindingsFn) {
+    let latest = findings.clone();
+    router.register_metrics(move |page: &mut MetricsPage| {
+        let origins: BTreeSet<String> = latest().verdicts.into_iter().map(|v| v.origin).collect();
+        if !origins.is_empty() {
+            page.describe(METRICS);
+            let row = |origin: &String| (format!("service={}", synod_promql::quoted(origin)), 1);
+            page.samples("synod_service_incident", origins.iter().map(row));
+        }
+    });
+    let latest = findings.clone();
+    if let Some(monitor) = monitor {
+        monitor.set_verdict_source(move |service| {
+            let verdicts = latest().verdicts;
+            verdicts.iter().find(|one| one.involves(service)).map(ServiceVerdict::one_line)
+        });
+    }
+}
+
+/// Returns the notes on a service's incidents from this node's replica.
+fn notes(handle: &MemberHandle, service: &str) -> Vec<KnownIncident> {
+    let range = prefix_range(format!("{INCIDENT_NOTES}{service}/").as_bytes());
+    let pairs = handle.published().page(&range, NOTES_MAX, NOTES_BYTES_MAX).unwrap_or_default();
+    pairs.iter().filter_map(|kv| serde_json::from_slice(&kv.value).ok()).collect()
 }
 
 /// Returns the dependencies that registered instances declare.
@@ -77,18 +123,18 @@ fn replay(source: &dyn SeriesSource, now_ms: u64) -> Tracker {
 }
 
 /// Evaluates instant queries. A failed query yields nothing, and leaves its error in `problem`.
-struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     source: &'a dyn SeriesSource,
     at_ms: u64,
-    problem: Option<String>,
+    pub problem: Option<String>,
 }
 
 impl<'a> Reader<'a> {
-    fn new(source: &'a dyn SeriesSource, at_ms: u64) -> Reader<'a> {
+    pub fn new(source: &'a dyn SeriesSource, at_ms: u64) -> Reader<'a> {
         Reader { source, at_ms, problem: None }
     }
 
-    fn query(&mut self, query: &str) -> Vec<(Labels, f64)> {
+    pub fn query(&mut self, query: &str) -> Vec<(Labels, f64)> {
         let range = QueryRange::instant(self.at_ms as i64);
         let limits = Limits { samples: QUERY_SAMPLES_MAX, ..Limits::default() };
         let result = synod_promql::parse(query)
@@ -159,6 +205,8 @@ fn to_record(verdict: Verdict) -> ServiceVerdict {
         evidence: verdict.evidence,
         runners_up: verdict.runners_up,
         blind_spots: verdict.blind_spots,
+        fingerprint: verdict.fingerprint,
+        ..ServiceVerdict::default()
     }
 }
 

@@ -5,7 +5,7 @@ use crate::settings::Settings;
 use std::collections::BTreeMap;
 use synod_diagnose::ChangeKind;
 use synod_diagnose_collector::TrackedObjects;
-use synod_jobs::JobRecord;
+use synod_jobs::{JobRecord, now_ms};
 use synod_kv_coordination::prefix_range;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_state::RangeRequest;
@@ -14,6 +14,8 @@ use synod_kv_state::RangeRequest;
 const BUCKETS: &str = "synod/s3/bucket/";
 /// Maximum keys read per kind.
 const KEYS_MAX: i64 = 5_000;
+/// Only jobs submitted within this time are tracked, since finished ones may be many, ms.
+const JOB_AGE_MS_MAX: u64 = 600_000;
 
 /// Returns a node's settings in the form that is compared across restarts.
 pub(crate) fn settings(settings: &Settings) -> BTreeMap<String, String> {
@@ -23,7 +25,7 @@ pub(crate) fn settings(settings: &Settings) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Returns this node's view of routes, buckets, deployments and drains, omitting kinds that cannot
+/// Returns this node's view of routes, buckets, deployments, jobs and drains, omitting kinds that cannot
 /// be read.
 pub(crate) fn tracked_objects(handle: &MemberHandle) -> TrackedObjects {
     let below = |prefix: &str| {
@@ -42,6 +44,14 @@ pub(crate) fn tracked_objects(handle: &MemberHandle) -> TrackedObjects {
         let services = view.jobs.iter().filter(|(_, stored)| stored.record.job.is_service);
         let services = services.map(|(name, stored)| (name.clone(), deployment(&stored.record)));
         all.push((ChangeKind::Deployment, services.collect()));
+        let records = || view.jobs.iter().map(|(name, stored)| (name, &stored.record));
+        let rollbacks =
+            records().filter_map(|(name, record)| Some((name.clone(), rollback(record)?)));
+        all.push((ChangeKind::Rollback, rollbacks.collect()));
+        let oldest_ms = now_ms().saturating_sub(JOB_AGE_MS_MAX);
+        let jobs = records().filter(|(_, one)| !one.job.is_service && one.submitted_ms > oldest_ms);
+        let jobs = jobs.map(|(name, record)| (name.clone(), record.submitted_ms.to_string()));
+        all.push((ChangeKind::Job, jobs.collect()));
         let drains = view.drains.keys().map(|node| (node.clone(), "it gets no tasks".to_owned()));
         all.push((ChangeKind::Drain, drains.collect()));
     }
@@ -55,4 +65,11 @@ fn deployment(record: &JobRecord) -> String {
     } else {
         format!("version {}, count {}", record.rollout.version, record.job.count)
     }
+}
+
+/// Describes the rollback that led to a deployment's current version, if any.
+fn rollback(record: &JobRecord) -> Option<String> {
+    let current = record.rollout.version;
+    let failed = record.rollout.failed.as_ref().filter(|failed| failed.version > current)?;
+    Some(format!("was rolled back from version {} to {current}: {}", failed.version, failed.why))
 }

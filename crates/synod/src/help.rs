@@ -8,7 +8,10 @@ use std::fmt::Write;
 const GROUPS: [(&str, &[&str]); 9] = [
     ("Get started", &["demo", "up", "status"]),
     ("Run applications", &["deploy", "job", "volume", "route", "service"]),
-    ("Find out what is wrong", &["explain", "doctor", "top", "alerts", "query", "targets"]),
+    (
+        "Find out what is wrong",
+        &["explain", "doctor", "top", "dashboard", "alerts", "query", "targets"],
+    ),
     ("Store data", &["get", "list", "put", "del", "txn", "watch", "file", "object"]),
     ("Coordinate processes", &["lock", "elect", "lease", "session"]),
     (

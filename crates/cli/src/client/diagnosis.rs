@@ -75,6 +75,7 @@ pub(super) struct WarningView {
 pub(super) struct ChangeView {
     pub at_ms: Option<u64>,
     pub what: Option<String>,
+    pub verdict: Option<String>,
 }
 
 /// A [`synod_diagnose::Node`].

@@ -2,7 +2,7 @@
 
 use super::diagnosis::{ChangeView, DiagnosisView};
 use super::node_http::{get_body, get_hedged, rejection_message};
-use super::{ConnectArgs, OutputFormat};
+use super::{ConnectArgs, OutputFormat, explain_service};
 use crate::Outcome;
 use clap::Args;
 use serde_json::Value;
@@ -29,14 +29,18 @@ const PERMISSION_KEY: &str = "synod/api/metrics";
 /// Arguments of `synod explain`.
 #[derive(Args)]
 pub struct ExplainArgs {
-    /// Explain one item instead of the cluster: `job NAME`, `object BUCKET/KEY`, `request ID` (from
+    /// Explain one item instead of the cluster: `service NAME`, `job NAME`, `object BUCKET/KEY`, `request ID` (from
     /// the X-Request-Id header of a load balancer response) or `txn ID`
-    #[arg(num_args = 1..=2, value_names = ["KIND", "NAME"], conflicts_with_all = ["at", "data_dir", "changes"])]
+    #[arg(num_args = 1..=2, value_names = ["KIND", "NAME"], conflicts_with_all = ["data_dir", "changes"])]
     about: Vec<String>,
     /// Explain the state at a past time: a timestamp such as 2026-01-31T14:00:00Z, or an age such
     /// as 10m
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     at: Option<u64>,
+    /// With `service NAME`: save this note on its latest incident, or on the one at --at. It is
+    /// shown when a similar incident occurs
+    #[arg(long, value_name = "TEXT", requires = "about")]
+    note: Option<String>,
     /// List changes instead: members, settings, restarts, deployments, certificates and more
     #[arg(long, conflicts_with = "at")]
     changes: bool,
@@ -86,7 +90,7 @@ fn parse_time(text: &str) -> Result<u64, String> {
 }
 
 /// Formats Unix milliseconds as a UTC date and time.
-fn format_date(ms: u64) -> String {
+pub(super) fn format_date(ms: u64) -> String {
     let at = UNIX_EPOCH + Duration::from_millis(ms);
     humantime::format_rfc3339_seconds(at).to_string().replace('T', " ").replace('Z', "")
 }
@@ -168,14 +172,25 @@ impl ExplainArgs {
                 self.about.get(1).ok_or_else(missing)
             };
             let connect = &self.connect;
+            if kind != "service" && (self.at.is_some() || self.note.is_some()) {
+                return Err(format!("--at and --note cannot be used with `synod explain {kind}`"));
+            }
             return match kind.as_str() {
+                "service" => match &self.note {
+                    Some(note) => {
+                        explain_service::add_note(connect, name("NAME")?, self.at, note).await
+                    }
+                    None => explain_service::explain(connect, name("NAME")?, self.at).await,
+                },
                 "job" => crate::job::explain(connect, name("NAME")?).await,
                 "object" => crate::object::explain(connect, name("BUCKET/KEY")?).await,
                 "request" => {
                     super::explain_request::explain(connect, &self.proxy, name("ID")?).await
                 }
                 "txn" => super::txn::explain(connect, name("ID")?).await,
-                _ => Err(format!("cannot explain {kind:?}: expected job, object, request or txn")),
+                _ => Err(format!(
+                    "cannot explain {kind:?}: expected service, job, object, request or txn"
+                )),
             };
         }
         let diagnosis = match (&self.data_dir, self.at) {
@@ -281,9 +296,11 @@ fn diagnose_records(dir: &Path, until_ms: u64) -> Outcome<Value> {
     Ok(diagnosis)
 }
 
-/// Formats a change as one line.
-fn format_change(one: &ChangeView) -> Option<String> {
-    Some(format!("{} UTC  {}", format_date(one.at_ms?), printable(one.what.as_deref()?)))
+/// Formats a change as one line, followed by its verdict if it has one.
+pub(super) fn format_change(one: &ChangeView) -> Option<String> {
+    let verdict =
+        one.verdict.as_deref().map_or(String::new(), |text| format!(". {}", printable(text)));
+    Some(format!("{} UTC  {}{verdict}", format_date(one.at_ms?), printable(one.what.as_deref()?)))
 }
 
 /// Formats the timeline with the newest change last, so it stays visible in a terminal.
@@ -296,7 +313,7 @@ fn format_timeline(all: Value) -> Outcome<String> {
 }
 
 /// Formats a diagnosis as text. Names and reasons are untrusted, so they are escaped.
-fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> String {
+pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> String {
     let mut out = String::new();
     if let Some(at) = diagnosis.at_ms {
         out += &format!("At {} UTC", format_date(at));

@@ -6,12 +6,14 @@ mod alarms;
 mod alerts;
 mod bundle;
 mod cells;
+mod dashboards;
 mod diagnosis;
 mod elect;
 mod endpoint;
 mod etcd_locks;
 mod explain;
 mod explain_request;
+mod explain_service;
 mod files;
 mod keys;
 mod leases;
@@ -37,6 +39,7 @@ mod users;
 pub use alarms::AlarmArgs;
 pub use alerts::{AlertsArgs, RulesArgs};
 pub use cells::CellArgs;
+pub use dashboards::DashboardArgs;
 pub use elect::ElectArgs;
 pub use endpoint::EndpointArgs;
 pub use explain::{DoctorArgs, ExplainArgs};
@@ -141,6 +144,8 @@ pub enum ClientCommand {
     Targets(TargetsArgs),
     /// Show a live view of the cluster's nodes, or of a service's instances
     Top(TopArgs),
+    /// Manage the Grafana dashboards that the console draws
+    Dashboard(DashboardArgs),
     /// List pending and firing alerts
     Alerts(AlertsArgs),
     /// List, validate and test recording and alerting rules
@@ -197,6 +202,7 @@ impl ClientCommand {
                 ClientCommand::Query(a) => a.run().await,
                 ClientCommand::Targets(a) => a.run().await,
                 ClientCommand::Top(a) => a.run().await,
+                ClientCommand::Dashboard(a) => a.run().await,
                 ClientCommand::Alerts(a) => a.run().await,
                 ClientCommand::Rules(a) => a.run().await,
             }

@@ -5,8 +5,7 @@ use super::alerts::severity_rank;
 use super::diagnosis::{DiagnosisView, RequestPattern};
 use super::explain::fetch_diagnosis;
 use super::query::{as_text, fetch_with_warnings, sparkline};
-use super::top_service::ServiceUsage;
-use super::{ConnectArgs, table};
+use super::{ConnectArgs, table, top_service};
 use crate::Outcome;
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
@@ -55,7 +54,10 @@ impl TopArgs {
         }
         if self.connect.is_json() {
             match &self.service {
-                Some(name) => println!("{}", ServiceUsage::poll(&self.connect, name).await?.json()),
+                Some(name) => {
+                    let usage = top_service::fetch(&self.connect, name, None).await?;
+                    println!("{}", json!(usage));
+                }
                 None => println!("{}", ClusterMetrics::poll(&self.connect).await?.json()),
             }
             return Ok(());
@@ -87,7 +89,9 @@ impl TopArgs {
     /// Polls the cluster and renders one screen.
     async fn frame(&self) -> Outcome<String> {
         Ok(match &self.service {
-            Some(name) => ServiceUsage::poll(&self.connect, name).await?.render(),
+            Some(name) => {
+                top_service::render(&top_service::fetch(&self.connect, name, None).await?)
+            }
             None => render_frame(&ClusterMetrics::poll(&self.connect).await?, table::width()),
         })
     }
@@ -329,7 +333,7 @@ impl ClusterMetrics {
 type WithWarnings<T> = (T, Vec<String>);
 
 /// Runs an instant query and returns each series' labels and value.
-pub(super) async fn query_instant(
+async fn query_instant(
     connect: &ConnectArgs,
     query: &str,
 ) -> Outcome<WithWarnings<Vec<(Value, f64)>>> {

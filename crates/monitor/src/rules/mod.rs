@@ -14,10 +14,11 @@ use crate::monitor::{Monitor, now_ms};
 use crate::scrape::manager::ClusterContext;
 use notifier::Notifier;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 use synod_monitor_rules::{
-    AlertState, RestoreOptions, Rule, RuleEnvironment, RuleGroup, RuleStorage, scheduled_time,
+    Alert, AlertState, RestoreOptions, Rule, RuleEnvironment, RuleGroup, RuleStorage,
+    scheduled_time,
 };
 use synod_promql::{Histogram, Labels, Matcher, Series, SeriesSource};
 use synod_tsdb::SeriesId;
@@ -111,6 +112,9 @@ impl GroupHandle {
     }
 }
 
+/// Returns the diagnosis of a service, if it has an incident.
+type VerdictSource = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
+
 /// A monitor's rules.
 #[derive(Default)]
 pub(crate) struct RuleManager {
@@ -118,6 +122,7 @@ pub(crate) struct RuleManager {
     loaded: RwLock<Arc<Vec<RuleGroup>>>,
     running: RwLock<Vec<Arc<GroupHandle>>>,
     pub notifier: Notifier,
+    verdicts: OnceLock<VerdictSource>,
 }
 
 fn held<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -192,6 +197,27 @@ impl RuleStore<'_> {
 }
 
 impl Monitor {
+    /// Sets the source of the annotation `verdict`, which is added to the notifications of alerts
+    /// with the label `service`.
+    pub fn set_verdict_source(
+        &self,
+        source: impl Fn(&str) -> Option<String> + Send + Sync + 'static,
+    ) {
+        let _ = self.0.rules.verdicts.set(Box::new(source));
+    }
+
+    /// Adds the verdict about a firing alert's service, unless its rule has such an annotation.
+    fn add_verdict(&self, alert: &mut Alert) {
+        let service = alert.labels.get("service");
+        if !service.is_empty()
+            && alert.resolved_at.is_none()
+            && let Err(at) = alert.annotations.binary_search_by(|one| one.0.as_str().cmp("verdict"))
+            && let Some(verdict) = self.0.rules.verdicts.get().and_then(|source| source(service))
+        {
+            alert.annotations.insert(at, ("verdict".into(), verdict));
+        }
+    }
+
     fn rule_store(&self) -> RuleStore<'_> {
         let deadline = Instant::now() + self.0.settings.query_timeout;
         RuleStore {
@@ -327,7 +353,8 @@ fn evaluate(monitor: &Monitor, handle: &GroupHandle, at: i64, missed: u64) {
     }
     let mut running = handle.lock();
     running.duration = started.elapsed();
-    let due = running.group.take_due(at, RESEND_MS);
+    let mut due = running.group.take_due(at, RESEND_MS);
+    due.iter_mut().for_each(|(_, alert)| monitor.add_verdict(alert));
     if !due.is_empty() {
         monitor.0.rules.notifier.notify(monitor, &running.group, due);
     }

@@ -1,0 +1,123 @@
+//! `synod dashboard`: manages the Grafana dashboards that the console draws.
+
+use super::{ConnectArgs, table};
+use crate::Outcome;
+use clap::{Args, Subcommand};
+use serde_json::json;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use synod_client::Client;
+use synod_server::dashboards::{self, Dashboard, DashboardSummary};
+use synod_supervisor::{access, line};
+
+/// Maximum size of a file, whose white space does not count towards a dashboard's limit.
+const FILE_BYTES_MAX: usize = 16 << 20;
+
+/// Arguments of `synod dashboard`.
+#[derive(Args)]
+pub struct DashboardArgs {
+    #[command(subcommand)]
+    command: DashboardCommand,
+    #[command(flatten)]
+    connect: ConnectArgs,
+}
+
+#[derive(Subcommand)]
+enum DashboardCommand {
+    /// Store a dashboard in Grafana's JSON format
+    Import {
+        /// JSON file, or - for standard input
+        file: PathBuf,
+        /// Name to store it under; by default derived from its title
+        #[arg(long)]
+        name: Option<String>,
+        /// Overwrite a dashboard of the same name
+        #[arg(long)]
+        replace: bool,
+    },
+    /// List stored and built-in dashboards
+    List,
+    /// Print a dashboard's JSON
+    Export {
+        /// Dashboard name
+        name: String,
+    },
+    /// Delete a dashboard
+    Remove {
+        /// Dashboard name
+        name: String,
+    },
+}
+
+impl DashboardArgs {
+    pub(crate) async fn run(self) -> Outcome {
+        let connect = &self.connect;
+        match &self.command {
+            DashboardCommand::Import { file, name, replace } => {
+                let dashboard = read(file).map_err(|why| format!("{}: {why}", file.display()))?;
+                let name = name.clone().unwrap_or_else(|| dashboard.default_name());
+                if name.is_empty() {
+                    return Err("cannot derive a name from the title; pass --name".into());
+                }
+                let client = self.client().await?;
+                self.in_time(dashboards::import(&client, &name, &dashboard, *replace)).await?;
+                let summary = dashboard.summary(&name);
+                if connect.is_json() {
+                    println!("{}", json!(summary));
+                } else {
+                    line!("imported {name}; see /console#dashboards/{name}");
+                }
+            }
+            DashboardCommand::List => {
+                let client = self.client().await?;
+                print_list(connect, &self.in_time(dashboards::list(&client)).await?);
+            }
+            DashboardCommand::Export { name } => {
+                let client = self.client().await?;
+                println!("{:#}", self.in_time(dashboards::get(&client, name)).await?.json());
+            }
+            DashboardCommand::Remove { name } => {
+                let client = self.client().await?;
+                self.in_time(dashboards::remove(&client, name)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn client(&self) -> Outcome<Client> {
+        access::connect(&self.connect.endpoints).await
+    }
+
+    async fn in_time<T>(&self, work: impl Future<Output = Outcome<T>>) -> Outcome<T> {
+        let seconds = self.connect.timeout;
+        let done = tokio::time::timeout(Duration::from_secs(seconds), work).await;
+        done.unwrap_or_else(|_| Err(format!("no answer within {seconds} s")))
+    }
+}
+
+fn read(file: &Path) -> Outcome<Dashboard> {
+    let source: Box<dyn Read> = if file == Path::new("-") {
+        Box::new(std::io::stdin())
+    } else {
+        Box::new(std::fs::File::open(file).map_err(|e| e.to_string())?)
+    };
+    let mut text = Vec::new();
+    source.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut text).map_err(|e| e.to_string())?;
+    if text.len() > FILE_BYTES_MAX {
+        return Err(format!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20));
+    }
+    Dashboard::parse(&text).map_err(|e| e.to_string())
+}
+
+fn print_list(connect: &ConnectArgs, all: &[DashboardSummary]) {
+    if connect.is_json() {
+        all.iter().for_each(|summary| println!("{}", json!(summary)));
+        return;
+    }
+    let row = |one: &DashboardSummary| {
+        let source = if one.builtin { "built in" } else { "stored" };
+        [one.name.clone(), one.panels.to_string(), source.to_owned(), one.title.clone()]
+    };
+    table::print(["NAME", "PANELS", "SOURCE", "TITLE"], &all.iter().map(row).collect::<Vec<_>>());
+}

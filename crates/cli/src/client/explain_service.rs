@@ -1,0 +1,189 @@
+//! `synod explain service`: the incidents, instances, calls and changes of one service.
+
+use super::diagnosis::{ChangeView, DiagnosisView, IncidentView};
+use super::explain::{fetch_diagnosis, format_change, format_date, format_diagnosis};
+use super::{ConnectArgs, top_service};
+use crate::Outcome;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::time::Duration;
+use synod_client::Change;
+use synod_diagnose::{
+    Cause, INCIDENT_NOTES, KnownIncident, NOTE_BYTES_MAX, NOTES_MAX, ReportedCause, ServiceVerdict,
+};
+use synod_supervisor::{access, line, printable};
+
+/// The number of latest changes shown.
+const CHANGES_SHOWN: usize = 5;
+/// The kinds of change whose object is a service.
+const SERVICE_CHANGES: [&str; 3] = ["service", "deployment", "rollback"];
+
+async fn diagnosis_at(connect: &ConnectArgs, at_ms: Option<u64>) -> Outcome<Value> {
+    let query = at_ms.map_or(String::new(), |at| format!("?at={at}"));
+    fetch_diagnosis(connect, &format!("/synod/diagnosis{query}")).await
+}
+
+/// Returns the verdict in which a service is the origin or suffers.
+fn verdict_on(diagnosis: &Value, service: &str) -> Option<ServiceVerdict> {
+    let all = Vec::<ServiceVerdict>::deserialize(&diagnosis["verdicts"]).unwrap_or_default();
+    all.into_iter().find(|one| one.involves(service))
+}
+
+/// Returns whether a sentence names the service.
+fn mentions(text: &Value, service: &str) -> bool {
+    text.as_str().unwrap_or_default().split([' ', ',', ':']).any(|word| word == service)
+}
+
+/// Returns the parts of a diagnosis that concern a service.
+fn narrow(diagnosis: &Value, service: &str) -> Value {
+    let verdict = verdict_on(diagnosis, service);
+    let origin = verdict.as_ref().map_or(service, |verdict| &verdict.origin);
+    let all = |field: &str| diagnosis[field].as_array().into_iter().flatten();
+    let concerns = |incident: &&Value| {
+        let IncidentView { cause, node, .. } =
+            IncidentView::deserialize(*incident).unwrap_or_default();
+        // A service that fails because of a dependency is named in that dependency's incident.
+        matches!(cause, Some(ReportedCause::Known(cause)) if cause.is_about_service())
+            && (node == service || node == origin || mentions(&incident["harm"], service))
+    };
+    let incidents: Vec<&Value> = all("incidents").filter(concerns).collect();
+    let warnings: Vec<&Value> = all("warnings").filter(|w| mentions(&w["what"], service)).collect();
+    let unusual: Vec<&Value> = all("unusual").filter(|text| mentions(text, service)).collect();
+    let cluster = diagnosis["summary"].as_str().unwrap_or_default();
+    let summary = if incidents.is_empty() {
+        format!("No incident is known for {service}. Cluster: {cluster}")
+    } else if origin == service {
+        format!("{service} has an incident.")
+    } else {
+        format!("{service} is affected by an incident at {origin}.")
+    };
+    json!({
+        "service": service,
+        "at_ms": diagnosis["at_ms"],
+        "summary": summary,
+        "verdict": verdict,
+        "incidents": incidents,
+        "warnings": warnings,
+        "unusual": unusual,
+    })
+}
+
+/// Prints what is known about a service, now or at a past time in Unix milliseconds.
+pub(super) async fn explain(connect: &ConnectArgs, service: &str, at_ms: Option<u64>) -> Outcome {
+    let mut report = narrow(&diagnosis_at(connect, at_ms).await?, service);
+    let timeline = fetch_diagnosis(connect, "/synod/changes").await?;
+    let concerns = |change: &&Value| {
+        change["thing"] == service
+            && SERVICE_CHANGES.iter().any(|kind| change["kind"] == *kind)
+            && change["at_ms"].as_u64() <= Some(at_ms.unwrap_or(u64::MAX))
+    };
+    let changes = timeline.as_array().into_iter().flatten().filter(concerns);
+    let changes: Vec<&Value> = changes.take(CHANGES_SHOWN).collect();
+    // The series need a permission of their own, and the rest is useful without them.
+    let usage = top_service::fetch(connect, service, at_ms).await;
+    if connect.is_json() {
+        report["changes"] = json!(changes);
+        report["usage"] = json!(usage.as_ref().ok());
+        report["usage_error"] = json!(usage.err());
+        println!("{report}");
+        return Ok(());
+    }
+    println!("{}", format_diagnosis(&DiagnosisView::parse(&report)?, usize::MAX));
+    match usage {
+        Ok(usage) => print!("{}", top_service::render(&usage)),
+        Err(why) => line!("cannot show the instances: {why}"),
+    }
+    if !changes.is_empty() {
+        println!("\nLatest changes:");
+    }
+    for change in changes.into_iter().rev().filter_map(|one| ChangeView::deserialize(one).ok()) {
+        println!("  {}", format_change(&change).unwrap_or_default());
+    }
+    let at = at_ms.map_or(String::new(), |at| format!("?at={at}"));
+    println!("\nGraphs and logs: /console#services/{}{at}", printable(service));
+    Ok(())
+}
+
+/// Returns the verdict on a service at the given time. Without a time, it is the latest one.
+async fn find_verdict(
+    connect: &ConnectArgs,
+    service: &str,
+    at_ms: Option<u64>,
+) -> Outcome<Option<ServiceVerdict>> {
+    let verdict = verdict_on(&diagnosis_at(connect, at_ms).await?, service);
+    if verdict.is_some() || at_ms.is_some() {
+        return Ok(verdict);
+    }
+    let history = fetch_diagnosis(connect, "/synod/incidents").await?;
+    let mut history = history.as_array().into_iter().flatten();
+    let latest =
+        history.find(|one| one["cause"] == Cause::ClientsSuffer.as_str() && one["node"] == service);
+    match latest.and_then(|one| one["from_ms"].as_u64().zip(one["until_ms"].as_u64())) {
+        Some((from, until)) => {
+            Ok(verdict_on(&diagnosis_at(connect, Some(from.midpoint(until))).await?, service))
+        }
+        None => Ok(None),
+    }
+}
+
+/// Stores a note on a service's incident, and drops its oldest notes beyond the limit.
+pub(super) async fn add_note(
+    connect: &ConnectArgs,
+    service: &str,
+    at_ms: Option<u64>,
+    note: &str,
+) -> Outcome {
+    if note.is_empty() || note.len() > NOTE_BYTES_MAX {
+        return Err(format!("a note must have 1 to {NOTE_BYTES_MAX} bytes"));
+    }
+    let verdict = find_verdict(connect, service, at_ms).await?.ok_or_else(|| {
+        format!("found no incident in which clients of {service} suffered; name its time with --at")
+    })?;
+    let prefix = format!("{INCIDENT_NOTES}{}/", verdict.origin);
+    let key = format!("{prefix}{}", verdict.since_ms);
+    let value = json!(KnownIncident::new(&verdict, note)).to_string();
+    let client = access::connect(&connect.endpoints).await?;
+    let store = async {
+        let stored = client.list(&prefix).await?;
+        let keys = stored.iter().map(|(key, _)| String::from_utf8_lossy(key).into_owned());
+        let oldest = keys.rev().filter(|other| *other != key).skip(NOTES_MAX - 1);
+        let mut changes: Vec<Change> = oldest.map(Change::Delete).collect();
+        changes.push(Change::Put(key.clone(), value.into(), 0));
+        client.write_if(Vec::new(), changes, None).await
+    };
+    let stored = tokio::time::timeout(Duration::from_secs(connect.timeout), store).await;
+    let stored = stored.map_err(|_| format!("no answer within {} s", connect.timeout))?;
+    stored.map_err(|e| e.to_string())?;
+    let ServiceVerdict { origin, since_ms, .. } = verdict;
+    if connect.is_json() {
+        println!("{}", json!({"origin": origin, "since_ms": since_ms, "key": key}));
+    } else {
+        line!("saved a note on the incident at {origin} since {} UTC", format_date(since_ms));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn victim_is_shown_the_incident_of_its_origin() {
+        let diagnosis = json!({
+            "summary": "Requests to web fail.",
+            "verdicts": [{"origin": "db", "suffering": ["web", "db"]}],
+            "incidents": [
+                {"cause": "slow disk", "node": "web"},
+                {"cause": "clients suffer", "node": "db"},
+                {"cause": "service down", "node": "wiki"},
+            ],
+            "unusual": ["the CPU use of web (0) is 2 cores", "the CPU use of web2 is 2 cores"],
+        });
+        let web = narrow(&diagnosis, "web");
+        assert_eq!(web["summary"], "web is affected by an incident at db.");
+        assert_eq!(web["incidents"], json!([diagnosis["incidents"][1]]));
+        assert_eq!(web["unusual"], json!([diagnosis["unusual"][0]]));
+        assert_eq!(narrow(&diagnosis, "wiki")["summary"], "wiki has an incident.");
+        assert_eq!(narrow(&diagnosis, "mail")["incidents"], json!([]));
+    }
+}
