@@ -2,11 +2,25 @@
 // Buttons that change the cluster, and their confirmation dialog.
 
 import { error_message, fetch_text } from "./api.js";
-import { abbreviate, element, escape_bidi, make_with } from "./base.js";
+import { abbreviate, address, element, escape_bidi, make, make_with } from "./base.js";
 
 const JOB_PERMISSION = "write permission on synod/job/";
 
-/** @type {Record<string, {label: string, question_for: (name: string) => string, effect: string, permission: string}>} */
+/**
+ * An input of the dialog: the parameter's name, its label, and its attributes or its options.
+ * @typedef {[string, string, Record<string, string> | [string, string][]]} Input
+ * @typedef {Record<string, string>} Params
+ */
+
+const COUNT = { type: "number", min: "1", required: "" };
+/** @type {[string, string][]} */
+const PANEL_UNITS = [["short", "number"], ["s", "seconds"], ["bytes", "bytes"], ["percentunit", "share of 1"], ["reqps", "requests per second"]];
+
+/**
+ * `inputs` gets the button's parameters.
+ * @type {Record<string, {label: string, question_for: (name: string) => string, effect: string, permission: string,
+ *   inputs?: (params: Params) => Input[]}>}
+ */
 const ACTIONS = {
   lead: {
     label: "Make leader",
@@ -28,6 +42,31 @@ const ACTIONS = {
     permission: JOB_PERMISSION,
   },
   restart: { label: "Restart", question_for: (name) => `Restart ${name}?`, effect: "Its instances are restarted one at a time, as in an update.", permission: JOB_PERMISSION },
+  scale: {
+    label: "Scale",
+    question_for: (name) => `Scale ${name}?`,
+    effect: "Instances are started or stopped to match. The others keep running.",
+    permission: JOB_PERMISSION,
+    inputs: ({ count }) => (count ? [["count", "Instances", COUNT]] : [["min", "Minimum instances", COUNT], ["max", "Maximum instances", COUNT]]),
+  },
+  revert: {
+    label: "Revert",
+    question_for: (name) => `Revert ${name}?`,
+    effect: "The earlier version is rolled out one instance at a time. The number of instances stays the same.",
+    permission: JOB_PERMISSION,
+    inputs: ({ versions = "" }) => [["version", "Version", versions.split(",").map((number) => /** @type {[string, string]} */ ([number, number]))]],
+  },
+  "save-panel": {
+    label: "Save as panel",
+    question_for: () => "Save this query as a panel?",
+    effect: "The panel is added to the dashboard, which is created if it does not exist.",
+    permission: "read and write permission on synod/dashboard/",
+    inputs: () => [
+      ["name", "Dashboard", { required: "", pattern: "[a-z0-9\\-]{1,64}", placeholder: "my-dashboard", title: "Lowercase letters, digits and hyphens" }],
+      ["title", "Panel title", { required: "", maxlength: "200" }],
+      ["unit", "Unit", PANEL_UNITS],
+    ],
+  },
   rerun: {
     label: "Run again",
     question_for: (name) => `Run ${name} again?`,
@@ -44,45 +83,66 @@ const ACTIONS = {
 
 /**
  * @param {string} action
- * @param {string} name of the node or job; for `compact`, the revision
- * @param {string} cell for `compact`; empty: the first
+ * @param {string} name of the node or job; for `compact`, the revision; for `save-panel`, the query
+ * @param {Params} params further arguments, and the initial values of inputs
  */
-export function button(action, name, cell = "") {
-  return make_with("button", { type: "button", "data-action": action, "data-name": name, "data-cell": cell }, `${ACTIONS[action]?.label}…`);
+export function button(action, name, params = {}) {
+  return make_with("button", { type: "button", "data-action": action, "data-name": name, "data-params": JSON.stringify(params) }, `${ACTIONS[action]?.label}…`);
 }
 
 /**
  * @param {string} action
  * @param {string} name
- * @param {string} cell
+ * @param {Params} params
  */
-function act(action, name, cell) {
+async function act(action, name, params) {
+  const { cell } = params;
   if (action === "compact") {
-    return fetch_text("/v3/kv/compaction", { method: "POST", headers: cell ? { "synod-cell": cell } : {}, body: JSON.stringify({ revision: name }) });
+    await fetch_text("/v3/kv/compaction", { method: "POST", headers: cell ? { "synod-cell": cell } : {}, body: JSON.stringify({ revision: name }) });
+    return;
   }
-  return fetch_text(`/synod/action/${action === "rerun" ? "restart" : action}?${new URLSearchParams({ name })}`, { method: "POST", headers: { "synod-action": "1" } });
+  const query = new URLSearchParams({ [action === "save-panel" ? "query" : "name"]: name, ...params });
+  await fetch_text(`/synod/action/${action === "rerun" ? "restart" : action}?${query}`, { method: "POST", headers: { "synod-action": "1" } });
+  if (action === "save-panel") location.hash = address("dashboards", params["name"]);
 }
 
-const question = /** @type {HTMLDialogElement} */ (element("question"));
-const yes = /** @type {HTMLButtonElement} */ (element("do"));
+/**
+ * @param {Input} input
+ * @param {Params} initial
+ */
+function draw_input([name, label, details], initial) {
+  if (!Array.isArray(details)) return make("label", label, make_with("input", { name, value: initial[name] ?? "", ...details }));
+  return make("label", label, make_with("select", { name }, ...details.map(([value, text]) => make_with("option", { value }, text))));
+}
 
+const dialog = /** @type {HTMLDialogElement} */ (element("question"));
+const form = /** @type {HTMLFormElement} */ (element("answer"));
+const confirm = /** @type {HTMLButtonElement} */ (element("do"));
+
+element("cancel").addEventListener("click", () => dialog.close());
 element("page").addEventListener("click", ({ target }) => {
-  const { action = "", name = "", cell = "" } = target instanceof HTMLElement ? target.dataset : {};
+  const { action = "", name = "", params: encoded = "{}" } = target instanceof HTMLElement ? target.dataset : {};
   const spec = ACTIONS[action];
   if (!spec) return;
+  /** @type {Params} */
+  const params = JSON.parse(encoded);
   const texts = { prompt: abbreviate(spec.question_for(name)), effect: spec.effect, permission: `If authentication is enabled, this requires ${spec.permission}.`, outcome: "", do: spec.label };
   for (const [id, text] of Object.entries(texts)) element(id).textContent = escape_bidi(text);
-  yes.disabled = false;
-  yes.onclick = async () => {
-    yes.disabled = true;
+  element("inputs").replaceChildren(...(spec.inputs?.(params) ?? []).map((input) => draw_input(input, params)));
+  confirm.disabled = false;
+  confirm.classList.toggle("danger", action !== "save-panel");
+  form.onsubmit = async (event) => {
+    event.preventDefault();
+    confirm.disabled = true;
     try {
-      await act(action, name, cell);
-      question.close();
+      await act(action, name, { ...params, ...Object.fromEntries([...new FormData(form)].map(([key, value]) => [key, String(value)])) });
+      dialog.close();
       dispatchEvent(new Event("loaded"));
     } catch (error) {
       element("outcome").textContent = escape_bidi(`✕ ${error_message(error)}`);
-      yes.disabled = false;
+      confirm.disabled = false;
     }
   };
-  question.showModal();
+  dialog.showModal();
+  (element("inputs").querySelector("input") ?? element("cancel")).focus();
 });

@@ -3,7 +3,9 @@
 
 const TIMEOUT_MS = 10_000;
 /** Maximum number of cached responses. */
-const CACHE_MAX = 200;
+const CACHE_MAX = 1000;
+/** Maximum queries in flight. Browsers open six connections, and one stays free for the rest of the page. */
+const QUERIES_MAX = 5;
 
 /**
  * Returns the response body, or throws with the node's error message.
@@ -32,6 +34,27 @@ export async function fetch_text(path, how = {}) {
  */
 export async function fetch_json(path, body) {
   return JSON.parse(await fetch_text(path, body === undefined ? {} : { method: "POST", body: JSON.stringify(body) }));
+}
+
+/** Queries that wait for their turn, so that their timeout does not run meanwhile. @type {(() => void)[]} */
+const waiting = [];
+let queries_in_flight = 0;
+
+/**
+ * Runs a PromQL query, and returns its data.
+ * @param {"query" | "query_range"} endpoint
+ * @param {Record<string, string>} params
+ */
+export async function fetch_query(endpoint, params) {
+  if (queries_in_flight < QUERIES_MAX) queries_in_flight++;
+  else await new Promise((resolve) => waiting.push(() => resolve(null)));
+  try {
+    return (await fetch_json(`/api/v1/${endpoint}?${new URLSearchParams(params)}`)).data;
+  } finally {
+    const next = waiting.shift();
+    if (next) next();
+    else queries_in_flight--;
+  }
 }
 
 /** @param {unknown} error */

@@ -53,6 +53,17 @@ export function make_with(name, attributes, ...inside) {
   return made;
 }
 
+/**
+ * Sets CSS properties that are not empty. The console's policy forbids `style` attributes, but allows this.
+ * @template {HTMLElement | SVGElement} T
+ * @param {T} target
+ * @param {Record<string, string>} properties
+ */
+export function styled(target, properties) {
+  for (const [name, value] of Object.entries(properties)) if (value) target.style.setProperty(name, value);
+  return target;
+}
+
 /** @param {string} id */
 export function element(id) {
   const found = document.getElementById(id);
@@ -194,10 +205,12 @@ export function paginate(route, all) {
   return [all.slice(from, until), make("p.buttons", where, from ? to(from - PAGE_SIZE, "Previous") : "", until < all.length ? to(until, "Next") : "")];
 }
 
+const TIME = new Intl.DateTimeFormat([], { hourCycle: "h23", timeStyle: "medium" });
+
 /** @param {number} ms since 1970 */
 export function format_time(ms) {
   const date = new Date(ms);
-  const time = date.toLocaleTimeString([], { hourCycle: "h23" });
+  const time = TIME.format(date);
   return new Date().toDateString() === date.toDateString() ? time : `${date.toLocaleDateString()} ${time}`;
 }
 

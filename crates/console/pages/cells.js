@@ -52,7 +52,7 @@ function one_cell(route, cell) {
   const matches = (/** @type {import("./diagnosis.js").IncidentRecord} */ { cause, what }) =>
     is_first ? ["no quorum", "no leader", "quota used up", "data differ"].includes(cause) && !/\bcell /i.test(what) : what.toLowerCase().includes(`cell ${cell.name} `);
   return [
-    title(cell.name, state(cell), cell.revision ? button("compact", cell.revision, is_first ? "" : cell.name) : ""),
+    title(cell.name, state(cell), cell.revision ? button("compact", cell.revision, is_first ? {} : { cell: cell.name }) : ""),
     make("div.halves", section("", about), history_section(route, ["cell"], matches)),
     graphs(route, `cell=${JSON.stringify(cell.name)}`),
   ];

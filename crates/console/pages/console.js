@@ -5,6 +5,7 @@ import { alerts } from "./alerts.js";
 import { error_message } from "./api.js";
 import { address, bad, element, escape_bidi, format_time, make, make_with, section } from "./base.js";
 import { cells } from "./cells.js";
+import { dashboards } from "./dashboards.js";
 import { incidents } from "./incidents.js";
 import { jobs } from "./jobs.js";
 import { keys } from "./keys.js";
@@ -18,7 +19,7 @@ import { sessions } from "./sessions.js";
 import { zookeeper } from "./zookeeper.js";
 
 /** @type {Record<string, import("./base.js").Page>} */
-const PAGES = { now, incidents, alerts, nodes, cells, keys, sessions, zookeeper, services, jobs, objects, query };
+const PAGES = { services, dashboards, incidents, alerts, jobs, now, nodes, cells, keys, sessions, zookeeper, objects, query };
 /** The span of the time slider. Its scale is quadratic, so recent times get more room. */
 const SLIDER_SPAN_MS = 12 * 3600 * 1000;
 const STEPS = 1000;
@@ -43,7 +44,7 @@ function route() {
   const [, name = "", subject = "", rest = ""] = /^#?([^/?]*)\/?([^?]*)\??(.*)$/.exec(location.hash) ?? [];
   const params = new URLSearchParams(rest);
   const [at, range_s] = [Number(params.get("at")), Number(params.get("range"))];
-  const page = Object.hasOwn(PAGES, name) ? name : "now";
+  const page = Object.hasOwn(PAGES, name) ? name : "services";
   return { page, subject: decoded(subject), at: at > 0 ? at : null, range_s: range_s > 0 ? range_s : RANGE_S, params };
 }
 
@@ -66,19 +67,23 @@ function show_frame() {
 }
 
 let [turn, timer, shown_ms] = [0, 0, 0];
+/** When the timer fires, on the clock of `performance.now`. */
+let due = Infinity;
 let root = make("div");
 
 /** @param {number} ms */
 function show_in(ms) {
   clearTimeout(timer);
+  due = performance.now() + ms;
   timer = setTimeout(() => void show(), ms);
 }
 
 /** Renders the current route and schedules the next refresh. */
 async function show() {
   const [mine, here] = [++turn, route()];
-  const page = PAGES[here.page] ?? now;
+  const page = PAGES[here.page] ?? services;
   clearTimeout(timer);
+  due = Infinity;
   show_frame();
   if (shown_ms && document.hidden) return;
   const begun = performance.now();
@@ -86,7 +91,8 @@ async function show() {
   if (mine !== turn) return;
   const is_old = typeof parts === "string" && shown_ms > 0;
   if (typeof parts !== "string") {
-    patch(root, make("div", ...parts));
+    // Empty parts keep their position, so that the others are patched rather than replaced.
+    patch(root, make("div", ...parts.map((part) => part || document.createComment(""))));
     shown_ms = Date.now();
   } else if (!is_old) {
     patch(root, make("div", section("", bad(parts))));
@@ -94,7 +100,7 @@ async function show() {
   root.classList.toggle("old", is_old);
   element("age").textContent = is_old ? escape_bidi(`✕ Last updated at ${format_time(shown_ms)}: ${parts}`) : "";
   // Poll a slow node less often.
-  if (page.every_ms && (here.at === null || !page.past)) show_in(Math.max(page.every_ms, performance.now() - begun));
+  if (page.every_ms && due === Infinity && (here.at === null || !page.past)) show_in(Math.max(page.every_ms, performance.now() - begun));
 }
 
 /** Changes URL parameters without leaving the page. @param {Record<string, string>} words */
@@ -122,17 +128,26 @@ element("time").addEventListener("submit", (event) => event.preventDefault());
 for (const kind of ["input", "submit"]) {
   element("page").addEventListener(kind, (event) => {
     event.preventDefault();
+    if (!(event.target instanceof Element && event.target.closest(".search"))) return;
     // A form with a button applies only on submit.
     if (kind === "input" && root.querySelector(".search button")) return;
     set({ find: root.querySelector("input")?.value ?? "", from: "" });
   });
 }
+// A control with `data-param` sets that URL parameter to its value.
+for (const [kind, selector] of Object.entries({ click: "button[data-param]", change: "[data-param]" })) {
+  element("page").addEventListener(kind, ({ target }) => {
+    const control = /** @type {HTMLInputElement | null} */ (target instanceof Element ? target.closest(selector) : null);
+    if (control) set({ [control.dataset["param"] ?? ""]: control.value });
+  });
+}
 addEventListener("hashchange", open_page);
-addEventListener("loaded", () => show_in(DEBOUNCE_MS));
+// A stream of responses must not keep postponing the refresh.
+addEventListener("loaded", () => due > performance.now() + DEBOUNCE_MS && show_in(DEBOUNCE_MS));
 document.addEventListener("visibilitychange", () => show_in(0));
 addEventListener("keydown", (event) => {
   const field = root.querySelector("input");
-  if (event.key !== "/" || !field || event.target === field) return;
+  if (event.key !== "/" || !field || event.target instanceof HTMLInputElement) return;
   event.preventDefault();
   field.focus();
 });

@@ -16,12 +16,12 @@ import { abbreviate, bad, definitions, duration, format_time, link_to, make, qui
  *   peers: Peer[], asks?: ClientPattern[]}} Signals
  * @typedef {{id: string, name: string, url: string, signals: Signals | null, starts_ms?: number,
  *   ended?: {why: string, ago_ms: number} | null}} Member
- * @typedef {{at_ms: number, kind: string, thing: string, what: string}} Change
+ * @typedef {{at_ms: number, kind: string, thing: string, what: string, verdict?: string}} Change
  * @typedef {{cause: string, node: string, what: string, certainty: string, harm: string, evidence: string[],
  *   remedy: string, since_ms?: number, change?: Change}} Incident
  * @typedef {Incident & {from_ms: number, until_ms: number | null}} IncidentRecord
  * @typedef {{summary: string, incidents: Incident[], warnings: {what: string, remedy: string}[], nodes: Member[],
- *   unusual?: string[], at_ms?: number, events?: [number, string][]}} Diagnosis
+ *   verdicts?: {origin: string, suffering: string[]}[], unusual?: string[], at_ms?: number, events?: [number, string][]}} Diagnosis
  */
 
 const REFRESH_MS = 2000;
@@ -32,11 +32,11 @@ const RUN_MAX = 3;
 export const SERVICE_CAUSES = ["service down", "bad version", "check flaps", "clients suffer", "instance fails requests"];
 
 /** The page for each kind of change. @type {Record<string, string>} */
-const PAGE_OF = { cell: "cells", service: "services", deployment: "jobs", bucket: "objects" };
+const PAGE_OF = { cell: "cells", service: "services", deployment: "services", rollback: "services", job: "jobs", key: "keys", bucket: "objects" };
 export const NODE_CHANGES = ["start", "stop", "setting", "version", "certificate", "clock", "leader", "member", "drain"];
 
 /**
- * @param {Route} route
+ * @param {Pick<Route, "at">} route
  * @returns {Promise<Diagnosis>}
  */
 export const diagnosis = ({ at }) => fetch_json(`/synod/diagnosis${at === null ? "" : `?at=${at}`}`);
@@ -57,10 +57,28 @@ export function past({ at }) {
   };
 }
 
+/**
+ * Returns the releases and rollbacks of the route's service, as marks for its graphs.
+ * @param {Route} route
+ * @returns {import("./graph.js").Mark[]}
+ */
+export function release_marks(route) {
+  const own = past(route).changes.filter(({ thing }) => thing === route.subject);
+  const kind = own.some((change) => change.kind === "deployment") ? "deployment" : "service";
+  return own.flatMap((change) => {
+    const [now, before] = change.what.split("(before: ").map((part) => /: (?:version|release) ([^,()]+)|^(?:version|release) ([^,()]+)/.exec(part)?.slice(1).join("").trim());
+    // While a registered service is updated, its instances have two releases.
+    const is_release = change.kind === kind && now && now !== before && !now.includes(" and ");
+    return is_release ? [{ at_ms: change.at_ms, label: /^\d+$/.test(now) ? `v${now}` : now, words: change.what }] : [];
+  });
+}
+
 /** @param {Change} change */
-export function describe_change({ kind, thing, what }) {
+export function describe_change({ kind, thing, what: summary, verdict }) {
+  const what = verdict ? `${summary}. ${verdict}` : summary;
   const page = NODE_CHANGES.includes(kind) ? "nodes" : PAGE_OF[kind];
-  const at = what.indexOf(thing);
+  // The name follows the noun, unless it is that of a node.
+  const at = what.indexOf(thing, page === "nodes" ? 0 : what.indexOf(" "));
   if (!page || !thing || at < 0) return abbreviate(what);
   return make("span", what.slice(0, at), link_to(page, thing, abbreviate(thing)), abbreviate(what.slice(at + thing.length)));
 }

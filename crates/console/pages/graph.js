@@ -1,29 +1,39 @@
 // @ts-check
 // Charts of series and states over time.
 
-import { cached, fetch_json } from "./api.js";
-import { abbreviate, escape_bidi, format_time, link_to, make, quiet, size } from "./base.js";
+import { cached, fetch_query } from "./api.js";
+import { abbreviate, escape_bidi, format_time, link_to, make, quiet, size, styled } from "./base.js";
 
 /**
  * @typedef {import("./base.js").Route} Route
- * @typedef {{metric: Record<string, string>, points: [number, number][]}} Line
+ * `color`: its index in the palette. `stack`: `normal` or `percent`. `negative`: whether it is drawn below the axis.
+ * @typedef {{metric: Record<string, string>, points: [number, number][], color?: number, stack?: string,
+ *   filled?: boolean, negative?: boolean}} Line
+ * @typedef {{at_ms: number, label: string, words: string}} Mark an event, drawn as a vertical line
+ * `base`: 1024 for bytes. `min`, `max`: fixed ends of the axis. `limits`: horizontal lines.
+ * @typedef {{base?: number, min?: number, max?: number, limits?: {from: number, color: string}[], marks?: Mark[]}} PlotOptions
  * @typedef {{lines: Line[], from: number, to: number, step: number}} Series times are seconds since 1970
  * @typedef {{from_ms: number, until_ms: number, kind: string, words: string, href?: string}} Span
  */
 
 const SVG = "http://www.w3.org/2000/svg";
 const [WIDTH, HEIGHT] = [1000, 100];
-const POINTS = 180;
+export const POINTS = 180;
 /** Number of hover regions in a graph, each with a tooltip. */
 const COLUMNS = 45;
 const GRAPHS_EVERY_MS = 10_000;
 /** Maximum lines in a graph. */
 export const LINES = 20;
+/** Marks that are closer than this share of the width have only one label. */
+const LABEL_GAP = 0.08;
+
+const COMPACT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+const MINUTE = new Intl.DateTimeFormat([], { hourCycle: "h23", hour: "2-digit", minute: "2-digit" });
 
 /** @param {number} value */
 export function short(value) {
   if (value !== 0 && (Math.abs(value) < 0.001 || Math.abs(value) >= 1e15)) return value.toExponential(1);
-  return value.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });
+  return COMPACT.format(value);
 }
 
 /** @typedef {keyof typeof UNITS} Unit */
@@ -61,8 +71,7 @@ const stretched_svg = (kind, label, inside) =>
  * @param {number} to_ms
  */
 function times(from_ms, to_ms) {
-  const minute = (/** @type {number} */ ms) => new Date(ms).toLocaleTimeString([], { hourCycle: "h23", hour: "2-digit", minute: "2-digit" });
-  return make("div.times", ...[from_ms, (from_ms + to_ms) / 2, to_ms].map((ms) => make("span", minute(ms))));
+  return make("div.times", ...[from_ms, (from_ms + to_ms) / 2, to_ms].map((ms) => make("span", MINUTE.format(ms))));
 }
 
 /**
@@ -78,39 +87,146 @@ function round_up(value, base) {
 }
 
 /**
- * Lines over time; where values are missing a line has a gap.
+ * Returns the points of each line as its time, and its lower and upper edge after stacking.
+ * @param {Line[]} lines
+ * @returns {[number, number, number][][]}
+ */
+function stacked(lines) {
+  /** @type {[Map<number, number>, Map<number, number>, Map<number, number>]} */
+  const [totals, above, below] = [new Map(), new Map(), new Map()];
+  for (const [at, value] of lines.flatMap(({ stack, points }) => (stack === "percent" ? points : []))) totals.set(at, (totals.get(at) ?? 0) + value);
+  return lines.map(({ points, stack, negative }) =>
+    points.map(([at, raw]) => {
+      const value = (negative ? -raw : raw) / (stack === "percent" ? totals.get(at) || 1 : 1);
+      const heights = negative ? below : above;
+      const floor = stack ? (heights.get(at) ?? 0) : 0;
+      if (stack) heights.set(at, floor + value);
+      return [at, floor, floor + value];
+    }),
+  );
+}
+
+/**
+ * Splits a line where values are missing.
+ * @param {[number, number, number][]} points
+ * @param {number} step
+ */
+function unbroken(points, step) {
+  /** @type {[number, number, number][][]} */
+  const runs = [];
+  points.forEach((point, i) => (point[0] - (points[i - 1]?.[0] ?? -Infinity) > 1.5 * step ? runs.push([point]) : runs.at(-1)?.push(point)));
+  return runs;
+}
+
+/**
+ * Hover regions, each with a tooltip that has the highest values within it.
  * @param {Series} found
  * @param {(value: number) => string} unit
  * @param {(metric: Record<string, string>) => string} name_of
  */
-export function plot({ lines, from, to, step }, unit, name_of) {
+function tooltips({ lines, from, to }, unit, name_of) {
+  const width = (to - from) / COLUMNS;
+  /** @type {string[][]} */
+  const texts = Array.from({ length: COLUMNS }, (_, i) => [format_time((from + (i + 1) * width) * 1000)]);
+  for (const { metric, points } of lines) {
+    /** @type {Map<number, number>} */
+    const peaks = new Map();
+    for (const [at, value] of points) {
+      const column = Math.ceil((at - from) / width) - 1;
+      peaks.set(column, Math.max(value, peaks.get(column) ?? -Infinity));
+    }
+    for (const [column, peak] of peaks) texts[column]?.push(`${name_of(metric)} up to ${unit(peak)}`);
+  }
+  return texts.map((text, i) => svg("rect", { x: ((i * WIDTH) / COLUMNS).toFixed(1), width: (WIDTH / COLUMNS).toFixed(1), height: HEIGHT, class: "column" }, svg("title", {}, text.join("\n"))));
+}
+
+/**
+ * @param {Mark[]} marks
+ * @param {number} from
+ * @param {number} to
+ */
+function draw_marks(marks, from, to) {
+  const placed = marks.map((mark) => ({ ...mark, left: (mark.at_ms / 1000 - from) / (to - from) })).filter(({ left }) => left >= 0 && left <= 1);
+  return placed.sort((a, b) => a.left - b.left).map(({ label, words, left, at_ms }, i) => {
+    const has_room = (placed[i + 1]?.left ?? Infinity) - left >= LABEL_GAP;
+    const mark = make("span.release", has_room ? make("span", label) : "");
+    mark.title = escape_bidi(`${format_time(at_ms)} ${words}`);
+    return styled(mark, { left: `${(100 * left).toFixed(1)}%` });
+  });
+}
+
+/**
+ * Lines over time; where values are missing a line has a gap.
+ * @param {Series} found
+ * @param {(value: number) => string} unit
+ * @param {(metric: Record<string, string>) => string} name_of
+ * @param {PlotOptions} options
+ */
+export function plot({ lines, from, to, step }, unit, name_of, { base = unit === size ? 1024 : 1000, min, max, limits = [], marks = [] } = {}) {
   const shown = lines.slice(0, LINES);
-  const values = shown.flatMap((line) => line.points.map((point) => point[1]));
-  const base = unit === size ? 1024 : 1000;
-  const least = 0 - round_up(-Math.min(0, ...values), base);
-  const most = round_up(Math.max(0, ...values), base) || (least ? 0 : 2);
+  const edges = stacked(shown);
+  const values = edges.flatMap((points) => points.map((point) => point[2]));
+  const is_share = shown.some(({ stack }) => stack === "percent");
+  const least = (is_share ? 0 : min) ?? 0 - round_up(-Math.min(0, ...values), base);
+  const fitted = round_up(Math.max(0, ...values), base) || (least < 0 ? 0 : 2);
+  const most = [is_share ? 1 : max, fitted].find((end) => end !== undefined && end > least) ?? least + 1;
   const x = (/** @type {number} */ at) => (((at - from) / (to - from)) * WIDTH).toFixed(1);
   const y = (/** @type {number} */ value) => (1 + (1 - (value - least) / (most - least)) * (HEIGHT - 2)).toFixed(1);
-  const marks = [most, (most + least) / 2, least];
-  const grid = marks.map((value) => svg("line", { x1: 0, x2: WIDTH, y1: y(value), y2: y(value), class: "grid" }));
-  const paths = shown.map(({ points }, i) => {
-    const steps = points.map(([at, value], k) => {
-      const here = `${x(at)} ${y(value)}`;
-      return at - (points[k - 1]?.[0] ?? -Infinity) > 1.5 * step ? `M${here}h0` : `L${here}`;
-    });
-    return svg("path", { d: steps.join(""), class: `line c${i % 8}` });
+  const level = (/** @type {number} */ value, /** @type {string} */ kind) => svg("line", { x1: 0, x2: WIDTH, y1: y(value), y2: y(value), class: kind });
+  const ticks = [most, (most + least) / 2, least];
+  const visible_limits = limits.filter((limit) => limit.from > least && limit.from <= most);
+  const paths = shown.flatMap(({ color, filled }, i) => {
+    const runs = unbroken(edges[i] ?? [], step);
+    const tops = runs.map((run) => `M${run.map(([at, , top]) => `${x(at)} ${y(top)}`).join("L")}h0`);
+    const area = () => runs.map((run, k) => `${tops[k]}L${run.map(([at, floor]) => `${x(at)} ${y(floor)}`).reverse().join("L")}Z`).join("");
+    const palette = `c${(color ?? i) % 8}`;
+    return [...(filled ? [svg("path", { d: area(), class: `area ${palette}` })] : []), svg("path", { d: tops.join(""), class: `line ${palette}` })];
   });
-  const columns = Array.from({ length: COLUMNS }, (_, i) => {
-    const [begin, end] = [from + (i * (to - from)) / COLUMNS, from + ((i + 1) * (to - from)) / COLUMNS];
-    const details = shown.flatMap(({ metric, points }) => {
-      const within = points.filter(([at]) => at > begin && at <= end).map(([, value]) => value);
-      return within.length ? [`${name_of(metric)} up to ${unit(Math.max(...within))}`] : [];
-    });
-    const where = { x: x(begin), width: WIDTH / COLUMNS, height: HEIGHT, class: "column" };
-    return svg("rect", where, svg("title", {}, [format_time(end * 1000), ...details].join("\n")));
+  const backdrop = [...ticks.map((value) => level(value, "grid")), ...visible_limits.map((limit) => styled(level(limit.from, "limit"), { "--c": limit.color }))];
+  const chart = stretched_svg("", "Values over time; the last ones are below", [...backdrop, ...paths, ...tooltips({ lines: shown, from, to, step }, unit, name_of)]);
+  return make("div.plot", make("div.values", ...ticks.map((value) => make("span", unit(value)))), make("div.canvas", chart, ...draw_marks(marks, from, to)), times(from * 1000, to * 1000));
+}
+
+/**
+ * The names and last values of a graph's lines.
+ * @param {{name: string, value: string}[]} entries
+ * @param {number} total the number of series, including those that are not drawn
+ */
+export function legend(entries, total) {
+  const shown = entries.map(({ name, value }, i) => make("span", make(`span.mark.c${i % 8}`), make("span.quiet", `${abbreviate(name)} `), value));
+  return make("p.legend", total > entries.length ? make("span.warn", `${entries.length} of ${total} series`) : "", ...shown);
+}
+
+/**
+ * A series' name and labels, as in PromQL; empty if it has none.
+ * @param {Record<string, string>} metric
+ */
+export function series_name({ __name__: name = "", ...labels }, separator = ", ") {
+  const inside = Object.entries(labels).map(([key, value]) => `${key}=${JSON.stringify(value)}`);
+  return inside.length ? `${name}{${inside.join(separator)}}` : name;
+}
+
+/**
+ * Converts a query's result, and drops the values that are not finite.
+ * @param {{metric: Record<string, string>, values?: [number, string][], value?: [number, string]}[]} result
+ * @returns {Line[]}
+ */
+function to_lines(result) {
+  const lines = result.map(({ metric, value, values = value ? [value] : [] }) => {
+    const points = values.map(([time, text]) => /** @type {[number, number]} */ ([time, Number(text)]));
+    return { metric, points: points.filter((point) => Number.isFinite(point[1])) };
   });
-  const chart = stretched_svg("", "Values over time; the last ones are below", [...grid, ...paths, ...columns]);
-  return make("div.plot", make("div.values", ...marks.map((value) => make("span", unit(value)))), chart, times(from * 1000, to * 1000));
+  return lines.filter(({ points }) => points.length);
+}
+
+/**
+ * Runs an instant query. Each line has one point.
+ * @param {string} query
+ * @param {number | null} at Unix time in ms, or `null` for now
+ */
+export async function instant(query, at) {
+  const { resultType, result } = await fetch_query("query", at === null ? { query } : { query, time: String(at / 1000) });
+  return to_lines(resultType === "scalar" || resultType === "string" ? [{ metric: {}, value: result }] : result);
 }
 
 /**
@@ -119,17 +235,12 @@ export function plot({ lines, from, to, step }, unit, name_of) {
  * @param {Route} route
  * @returns {Promise<Series>}
  */
-export async function series(promql, { at, range_s }) {
-  const step = Math.max(1, Math.round(range_s / POINTS));
+export async function series(promql, { at, range_s }, step = Math.max(1, Math.round(range_s / POINTS))) {
   const to = Math.floor((at ?? Date.now()) / 1000);
-  const form = new URLSearchParams({ query: windowed(promql, range_s), start: String(to - range_s), end: String(to), step: String(step) });
-  /** @type {{metric: Record<string, string>, values?: [number, string][]}[]} */
-  const result = (await fetch_json(`/api/v1/query_range?${form}`)).data.result;
-  const lines = result.map(({ metric, values = [] }) => {
-    const points = values.map(([time, value]) => /** @type {[number, number]} */ ([time, Number(value)]));
-    return { metric, points: points.filter(([, value]) => Number.isFinite(value)) };
-  });
-  return { lines: lines.filter(({ points }) => points.length), from: to - range_s, to, step };
+  // The last step falls on the end of the range.
+  const start = to - Math.floor(range_s / step) * step;
+  const { result } = await fetch_query("query_range", { query: windowed(promql, range_s), start: String(start), end: String(to), step: String(step) });
+  return { lines: to_lines(result), from: to - range_s, to, step };
 }
 
 /**
@@ -143,8 +254,9 @@ const windowed = (promql, range_s) => promql.replaceAll("[$w]", `[${Math.max(20,
  * @param {Route} route
  * @param {[string, string, Unit][]} wanted heading, PromQL, unit
  * @param {(metric: Record<string, string>) => string} name_of
+ * @param {Mark[]} marks
  */
-export function charts(route, wanted, name_of = (metric) => Object.values(metric).join(" ")) {
+export function charts(route, wanted, name_of = (metric) => Object.values(metric).join(" "), marks = []) {
   const every_ms = Math.max(GRAPHS_EVERY_MS, (route.range_s * 1000) / POINTS);
   const one = (/** @type {[string, string, Unit]} */ [heading, promql, unit]) => {
     const { value, why } = cached(`${promql} ${route.at} ${route.range_s}`, every_ms, () => series(promql, route));
@@ -152,10 +264,8 @@ export function charts(route, wanted, name_of = (metric) => Object.values(metric
     const head = make("h2", heading, " ", make("span.sure", link_to("query", "", "query", params)));
     if (!value?.lines.length) return make("section", head, quiet(why ?? (value ? "No data." : "…")));
     value.lines.sort((a, b) => name_of(a.metric).localeCompare(name_of(b.metric)));
-    const legend = value.lines.slice(0, LINES).map(({ metric, points }, i) => {
-      return make("span", make(`span.mark.c${i % 8}`), make("span.quiet", `${abbreviate(name_of(metric))} `), UNITS[unit](points.at(-1)?.[1] ?? 0));
-    });
-    return make("section", head, plot(value, UNITS[unit], name_of), make("p.legend", ...legend));
+    const entries = value.lines.slice(0, LINES).map(({ metric, points }) => ({ name: name_of(metric), value: UNITS[unit](points.at(-1)?.[1] ?? 0) }));
+    return make("section", head, plot(value, UNITS[unit], name_of, { marks }), legend(entries, value.lines.length));
   };
   return make("div.charts", ...wanted.map(one));
 }

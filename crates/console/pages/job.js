@@ -11,7 +11,7 @@ import { charts } from "./graph.js";
  * @typedef {{before?: {node: string, at_ms: number, words: string}[], healthy_ms?: number, unwell?: string,
  *   words: string, last_words?: string}} Task
  * @typedef {{number: number, job: {command: string[], image?: {name: string}}}} Version
- * @typedef {{version: number, open?: boolean, past?: Version[], failed?: {version: number, why: string}}} Rollout
+ * @typedef {{version: number, open?: boolean, before?: Version, past?: Version[], failed?: {version: number, why: string}}} Rollout
  * @typedef {{job: {name: string, command: string[], count: number, queue?: string, stays?: boolean, image?: {name: string},
  *   scaling?: {min: number, max: number, requests: number}}, state: string, submitted_ms: number, rollout?: Rollout,
  *   tasks: Task[], why: string, open_requests?: number}} Detail
@@ -45,7 +45,7 @@ function health(task) {
 }
 
 /** @param {Detail} found */
-function about({ job, rollout, submitted_ms, open_requests }) {
+export function about_job({ job, rollout, submitted_ms, open_requests }) {
   const { scaling } = job;
   const load = open_requests === undefined ? "no balancer reports its load" : `${Math.round(open_requests)} requests in flight`;
   const size = scaling
@@ -58,7 +58,7 @@ function about({ job, rollout, submitted_ms, open_requests }) {
     ["Rolled back", rollout?.failed ? bad(`version ${rollout.failed.version}: ${rollout.failed.why}`) : ""],
     ["Queue", job.queue ?? ""],
     ["Since", format_time(submitted_ms)],
-    ["Service", job.stays ? link_to("services", job.name) : ""],
+    ["See", job.stays ? make("span.buttons", link_to("services", job.name, "Service"), link_to("jobs", job.name, "Job")) : ""],
   ]);
 }
 
@@ -78,7 +78,7 @@ function history(route) {
  * The latest output of a job's tasks.
  * @param {string} job
  */
-function logs(job) {
+export function logs(job) {
   /** @type {{value?: {task: number, stdout?: string, stderr?: string, error?: string}[], why?: string}} */
   const { value, why } = cached(`logs ${job}`, LOGS_EVERY_MS, () => fetch_json(`/synod/job/logs?${new URLSearchParams({ job })}`));
   const last = (text = "") => (text ? make("pre", text.trimEnd().split("\n").slice(-LINES_MAX).join("\n")) : "");
@@ -87,6 +87,14 @@ function logs(job) {
     return make("li", definitions([[`Task ${task}`, empty_text], [`Task ${task}`, last(stdout)], [`Task ${task}, stderr`, last(stderr)]]));
   };
   return section("Latest output", value?.length ? make("ol.list.logs", ...value.map(one)) : quiet(why ?? (value ? "No task has started." : "…")));
+}
+
+/** The buttons that change a running service. @param {Detail} found */
+export function service_buttons({ job: { name, count, scaling, stays }, rollout, state }) {
+  if (!stays || !["runs", "waits"].includes(state)) return [];
+  const earlier = [...(rollout?.open && rollout.before ? [rollout.before] : []), ...(rollout?.past ?? [])];
+  const scale = button("scale", name, scaling ? { min: String(scaling.min), max: String(scaling.max) } : { count: String(count) });
+  return [scale, earlier.length ? button("revert", name, { versions: earlier.map(({ number }) => number).join(",") }) : "", button("restart", name)];
 }
 
 /** @param {import("./base.js").Route} route */
@@ -104,12 +112,12 @@ export async function one_job(route) {
   const is_active = ["runs", "waits"].includes(found.state);
   const state = state_of(found.state, found.tasks.filter((task) => task.unwell).length, found.tasks.length);
   const before = stays
-    ? history_section(route, ["deployment"], ({ cause, node }) => SERVICE_CAUSES.includes(cause) && node === name)
+    ? history_section(route, ["deployment", "rollback"], ({ cause, node }) => SERVICE_CAUSES.includes(cause) && node === name)
     : "";
   return [
-    title(name, state, stays ? (is_active ? button("restart", name) : "") : button("rerun", name), is_active ? button("stop", name) : ""),
+    title(name, state, ...(stays ? service_buttons(found) : [button("rerun", name)]), is_active ? button("stop", name) : ""),
     found.why && section("Why it is pending", make("pre", found.why)),
-    before ? make("div.halves", section("", about(found)), before) : section("", about(found)),
+    before ? make("div.halves", section("", about_job(found)), before) : section("", about_job(found)),
     section(stays ? "Instances" : "Tasks", table(["Number", "State", "Health", "Last output"], rows, "It has no tasks."), pages),
     stays ? history(route) : "",
     logs(name),

@@ -104,21 +104,32 @@ function each_cause_first(all) {
   return [...all.filter(is_first), ...all.filter((one, at) => !is_first(one, at))];
 }
 
+/**
+ * Splits a diagnosis's summary into its sign, its verdict and the count of nodes, and adds the line about alerts.
+ * @param {import("./base.js").Route} route
+ * @param {string} summary
+ * @param {Incident[]} incidents
+ */
+export function headline_of(route, summary, incidents) {
+  const firing = firing_line(route);
+  // The diagnosis knows only this node's alerts, as of a few seconds ago.
+  const is_contradicted = summary.startsWith("All is well") && Boolean(firing);
+  const is_healthy = summary.startsWith("All is well") && !is_contradicted;
+  const sign = incidents.length ? make("span.bad", "✕ ") : is_healthy ? make("span.good", "✓ ") : make("span.warn", "! ");
+  // The sentence ends with how many nodes answer.
+  const [, verdict = summary, count = ""] = /^(.*?)(?: \(|: )(\d+ of \d+ nodes answer, .*?)\)?\.$/s.exec(summary) ?? [];
+  return { sign, verdict: is_contradicted ? "No fault is known" : abbreviate(verdict), count, firing };
+}
+
 /** @type {import("./base.js").Page} */
 export const now = {
-  title: "Now",
+  title: "Cluster",
   every_ms: 1000,
   past: true,
   async show(route) {
     const { summary, incidents, warnings, nodes, unusual = [], events = [] } = await diagnosis(route);
-    const firing = firing_line(route);
-    // The diagnosis knows only this node's alerts, as of a few seconds ago.
-    const is_contradicted = summary.startsWith("All is well") && Boolean(firing);
-    const is_healthy = summary.startsWith("All is well") && !is_contradicted;
-    const sign = incidents.length ? make("span.bad", "✕ ") : is_healthy ? make("span.good", "✓ ") : make("span.warn", "! ");
-    // The sentence ends with how many nodes answer.
-    const [, verdict = summary, count = ""] = /^(.*?)(?: \(|: )(\d+ of \d+ nodes answer, .*?)\)?\.$/s.exec(summary) ?? [];
-    const headline = make_with("h1", { "aria-live": "polite" }, sign, is_contradicted ? "No fault is known" : abbreviate(verdict));
+    const { sign, verdict, count, firing } = headline_of(route, summary, incidents);
+    const headline = make_with("h1", { "aria-live": "polite" }, sign, verdict);
     const more = incidents.length > 1 ? `${plural(incidents.length - 1, "more incident")}; ` : "";
     const { chart, words } = recent_history(route);
     const wrong = [

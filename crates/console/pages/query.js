@@ -1,19 +1,17 @@
 // @ts-check
 // PromQL, as a graph and as a table.
 
+import { button } from "./actions.js";
 import { error_message } from "./api.js";
 import { bad, link_to, make, paginate, plural, quiet, search, section, table, title } from "./base.js";
-import { LINES, plot, series, short } from "./graph.js";
+import { LINES, plot, series, series_name, short } from "./graph.js";
 
 /** @typedef {import("./graph.js").Line} Line */
 
 const EXAMPLES = ["rate(etcd_mvcc_put_total[1m])", "etcd_server_has_leader", "synod_peer_silence_seconds", "process_resident_memory_bytes"];
 
 /** @param {Record<string, string>} metric */
-function name_of({ __name__: name = "", ...labels }) {
-  const inside = Object.entries(labels).map(([key, value]) => `${key}=${JSON.stringify(value)}`);
-  return inside.length ? `${name}{${inside.join(", ")}}` : name || "value";
-}
+const name_of = (metric) => series_name(metric) || "value";
 
 /**
  * The greatest values first, since only the first lines are drawn.
@@ -56,7 +54,7 @@ export const query = {
     });
     const [shown, pages] = paginate(route, rows);
     return [
-      title("Query", plural(rows.length, "line") + (rows.length > LINES ? `, of which the ${LINES} with the highest peaks are drawn` : "")),
+      title("Query", plural(rows.length, "line") + (rows.length > LINES ? `, of which the ${LINES} with the highest peaks are drawn` : ""), button("save-panel", promql)),
       field,
       make("section.tall", plot({ ...found, lines }, short, name_of)),
       section("", of_all, table(["Series", "Last value"], shown, "No data in this time range."), pages),

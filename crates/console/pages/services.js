@@ -1,155 +1,125 @@
 // @ts-check
-// The list of services, and the detail pages of a service and an instance.
+// The first page: the state of the cluster in one line, the service map, and the list of services.
 
-import { cached, fetch_json } from "./api.js";
-import { abbreviate, bad, choice, comma_list, definitions, format_time, good, link_to, make, paginate, plural, quiet, search, section, table, timed_list, title, warn } from "./base.js";
-import { SERVICE_CAUSES, history_section, incidents_section, past } from "./diagnosis.js";
-import { lanes } from "./graph.js";
-import { usage_charts, usage_table } from "./usage.js";
+import { cached } from "./api.js";
+import { bad, choice, link_to, make, paginate, plural, quiet, search, section, sentence, table, title, warn } from "./base.js";
+import { SERVICE_CAUSES, incidents_section } from "./diagnosis.js";
+import { UNITS, instant } from "./graph.js";
+import { headline_of } from "./now.js";
+import { all_instances, current_diagnosis, fails, one_service, state, unique } from "./service.js";
+import { ERRORS_HIGH, service_map } from "./service_map.js";
+import { error_cell } from "./usage.js";
 
 /**
  * @typedef {import("./base.js").Route} Route
- * @typedef {{service: string, instance: string, session: string, address?: string, mode?: string, health?: string,
- *   why?: string, active?: boolean, silent?: string, since_ms?: string, version?: string, weight?: number,
- *   needs?: string[], tags?: string[]}} Instance
- * @typedef {{at_ms: number, state: string, why: string}} Transition
+ * @typedef {import("./service_map.js").Call} Call
+ * `trouble`: 0 if it is healthy, 1 if it is degraded, 2 if it is down or the origin of an incident.
+ * @typedef {{name: string, instances: import("./service.js").Instance[], rate?: number, errors?: number, p99?: number,
+ *   trouble: number, problem: string}} Service
  */
 
-/** Pages of the registry that are read. */
-const PAGES_MAX = 10;
-const REFRESH_MS = 3000;
-/** Maximum lanes in a chart, and lines in a list of transitions. */
-const SHOWN = 20;
-/** @type {Record<string, string>} */
-const KINDS = { healthy: "good", failing: "bad", "not checked": "quiet" };
+const TRAFFIC_EVERY_MS = 4000;
+const WINDOW = "30s";
+/** Maximum services on the map. Those in trouble and the busiest come first. */
+const MAP_MAX = 40;
+const INCIDENTS_SHOWN = 3;
 
-/** @param {string} service empty: all */
-async function instances_of(service) {
-  /** @type {Instance[]} */
-  const all = [];
-  for (let [page, more] = [0, true]; more && page < PAGES_MAX; page++) {
-    const last = all.at(-1);
-    const found = await fetch_json("/synod/v1/service/list", { service, after: last ? `${last.service}/${last.instance}` : "" });
-    all.push(...(found.instances ?? []));
-    more = Boolean(found.more);
+async function load_traffic() {
+  const rate = (/** @type {string} */ metric, /** @type {string} */ by) => `sum by (${by}) (rate(${metric}[${WINDOW}]))`;
+  const [requests, latencies] = await Promise.all([
+    instant(`${rate("synod_service_requests_total", "caller, service, code_class")} > 0`, null),
+    instant(`histogram_quantile(0.99, ${rate("synod_service_request_seconds_bucket", "service, le")})`, null),
+  ]);
+  /** @type {Map<string, Call & {failed: number}>} */
+  const calls = new Map();
+  for (const { metric: { caller = "", service = "", code_class }, points } of requests) {
+    const [key, value] = [JSON.stringify([caller, service]), points[0]?.[1] ?? 0];
+    const call = calls.get(key) ?? { caller, service, rate: 0, failed: 0, errors: 0 };
+    call.rate += value;
+    call.failed += code_class === "5xx" ? value : 0;
+    calls.set(key, { ...call, errors: call.failed / call.rate });
   }
-  return all;
-}
-
-/** @param {Instance} one */
-const fails = (one) => Boolean(one.silent) || one.health === "FAILING";
-
-/** @param {Instance} one */
-function health(one) {
-  if (fails(one)) return bad(one.silent ? `silent: ${one.silent}` : `failing${one.why ? `: ${one.why}` : ""}`);
-  return one.health === "HEALTHY" ? good("healthy") : "not checked";
-}
-
-/** @param {Instance[]} all */
-function state(all) {
-  const [failing, healthy] = [all.filter(fails).length, all.filter((one) => one.health === "HEALTHY" && !fails(one)).length];
-  if (!all.length) return bad("no instance");
-  return (healthy === all.length ? good : healthy || !failing ? warn : bad)(`${healthy} of ${all.length} healthy`);
-}
-
-/** @param {(string | undefined)[]} all */
-const unique = (all) => [...new Set(all.flatMap((one) => (one ? [one] : [])))].sort();
-
-/**
- * @param {string[]} names
- * @param {(name: string) => import("./base.js").Part} link
- */
-const links = (names, link = (name) => link_to("services", name)) =>
-  comma_list([...names.slice(0, SHOWN).map(link), ...(names.length > SHOWN ? [`${names.length - SHOWN} more`] : [])]);
-
-/**
- * A link to a service, with its state if it is in trouble.
- * @param {string} name
- * @param {Instance[] | undefined} all of all services, once they are known
- */
-function link_with_trouble(name, all) {
-  const its = all?.filter(({ service }) => service === name);
-  return its?.some(fails) ? make("span", link_to("services", name), " (", state(its), ")") : link_to("services", name);
+  return { calls: [...calls.values()], p99: new Map(latencies.map(({ metric, points }) => [metric["service"], points[0]?.[1]])) };
 }
 
 /**
- * The health check history of a service's instances, as this node observed it.
- * @param {Route} route
- * @param {string} instance empty: all
+ * Combines the registry, the traffic and the diagnosis. The worst service comes first.
+ * @param {import("./service.js").Instance[]} registered
+ * @param {Awaited<ReturnType<typeof load_traffic>> | undefined} traffic
+ * @param {import("./diagnosis.js").Incident[]} incidents those of services
+ * @param {string[]} suffering
+ * @returns {Service[]}
  */
-function checks(route, instance) {
-  const service = route.subject;
-  /** @type {{value?: Record<string, Transition[]>, why?: string}} */
-  const { value, why } = cached(`checks ${service}`, REFRESH_MS, () => fetch_json(`/synod/checks?${new URLSearchParams({ service })}`));
-  const all = Object.entries(value ?? {}).filter(([name]) => !instance || name === instance);
-  if (!all.length) return [section("Health over time", quiet(why ?? "No checks observed yet.")), ""];
-  const spans = (/** @type {Transition[]} */ transitions) =>
-    transitions.flatMap((turn, i) => {
-      const kind = KINDS[turn.state];
-      return kind ? [{ from_ms: turn.at_ms, until_ms: transitions[i + 1]?.at_ms ?? Date.now(), kind, words: `${turn.state} ${turn.why}` }] : [];
-    });
-  const transitions = all.flatMap(([name, its]) => its.map((turn) => ({ name, ...turn }))).sort((a, b) => b.at_ms - a.at_ms);
-  const words = (/** @type {Transition & {name: string}} */ turn) => abbreviate(`${turn.name} is ${turn.state}${turn.why && `: ${turn.why}`}`);
-  const chart = lanes(route, all.slice(0, SHOWN).map(([name, its]) => [link_to("services", service, name, { instance: name }), spans(its)]));
-  return [
-    section("Health over time", chart, make("p.legend", good("healthy"), bad("failing"))),
-    section("Health check results", make("div.scrolls", timed_list(transitions.slice(0, SHOWN).map((turn) => [format_time(turn.at_ms), words(turn)]), ""))),
-  ];
-}
-
-/**
- * @param {Route} route
- * @param {string} name
- * @param {Instance | undefined} one
- */
-function one_instance(route, name, one) {
-  const [chart = "", results = ""] = checks(route, name);
-  const session = BigInt(one?.session ?? 0).toString(16);
-  const about = definitions([
-    ["Service", link_to("services", route.subject)],
-    ["Role", !one ? "" : `${one.active ? "active" : "passive"} since ${format_time(Number(one.since_ms ?? 0))}`],
-    ["Address", one?.address ?? ""],
-    ["Release", one?.version ?? ""],
-    ["Weight", String(one?.weight ?? "")],
-    ["Tags", (one?.tags ?? []).join(", ")],
-    ["Needs", links(one?.needs ?? [])],
-    ["Session", one ? link_to("sessions", "", session, { find: session }) : ""],
-  ]);
-  return [title(name, one ? health(one) : bad("not registered")), make("div.halves", section("", about), results), usage_charts(route, name), chart];
-}
-
-/** @param {Route} route */
-async function one_service(route) {
-  const [name, instance] = [route.subject, route.params.get("instance")];
-  const all = await instances_of(name);
-  if (instance) return one_instance(route, instance, all.find((one) => one.instance === instance));
-  const others = cached("services", 3 * REFRESH_MS, () => instances_of(""));
-  const job = cached(`deployed ${name}`, 10 * REFRESH_MS, () => fetch_json(`/synod/jobs?${new URLSearchParams({ find: name })}`)).value;
-  const needed = unique((others.value ?? []).filter(({ needs = [] }) => needs.includes(name)).map(({ service }) => service));
-  const about = definitions([
-    ["Mode", !all.length ? "" : all[0]?.mode === "ACTIVE_ACTIVE" ? "all healthy instances are active" : "one instance is active"],
-    ["Releases", unique(all.map(({ version }) => version)).join(", ")],
-    ["Needs", links(unique(all.flatMap(({ needs = [] }) => needs)), (other) => link_with_trouble(other, others.value)) || "no other service"],
-    ["Needed by", others.value ? links(needed) || "no other service" : (others.why ?? "…")],
-    ["Deployed as", job?.jobs.some((/** @type {{job: string}} */ one) => one.job === name) ? link_to("jobs", name, "a job, with its logs") : ""],
-  ]);
-  const [shown, pages] = paginate(route, all);
-  const rows = shown.map((one) => {
-    const link = link_to("services", name, one.instance, { instance: one.instance });
-    return [link, health(one), one.active ? "★ active" : "passive", one.version ?? "", one.address ?? "", format_time(Number(one.since_ms ?? 0))];
+function combine(registered, traffic, incidents, suffering) {
+  const calls = traffic?.calls ?? [];
+  // The registry knows neither programs that only send traces, nor services whose instances cannot start.
+  const names = unique([...registered.map(({ service }) => service), ...calls.flatMap(({ caller, service }) => [caller, service]), ...incidents.map(({ node }) => node)]);
+  const all = names.map((name) => {
+    const instances = registered.filter(({ service }) => service === name);
+    const incoming = calls.filter(({ service }) => service === name);
+    const rate = incoming.length ? incoming.reduce((sum, call) => sum + call.rate, 0) : undefined;
+    const errors = rate && incoming.reduce((sum, call) => sum + call.failed, 0) / rate;
+    const [incident, failing] = [incidents.find(({ node }) => node === name), instances.find(fails)];
+    const is_down = instances.length > 0 && instances.every(fails);
+    const symptom = suffering.includes(name) ? "affected" : !failing && (errors ?? 0) >= ERRORS_HIGH ? "errors" : "";
+    const problem = incident ? (incident.cause === "clients suffer" ? "likely origin" : incident.cause) : symptom;
+    return { name, instances, rate, errors, p99: traffic?.p99.get(name), problem, trouble: incident || is_down ? 2 : failing || problem ? 1 : 0 };
   });
-  const matches = (/** @type {import("./diagnosis.js").IncidentRecord} */ { cause, node }) => SERVICE_CAUSES.includes(cause) && node === name;
-  const [chart = "", results = ""] = checks(route, "");
-  const [usage, slow] = usage_table(route, all.map((one) => one.instance));
-  return [
-    title(name, comma_list([state(all), slow].filter(Boolean))),
-    incidents_section(past(route).incidents.filter((one) => matches(one) && !one.until_ms)),
-    usage,
-    usage_charts(route, ""),
-    make("div.halves", section("", about), chart),
-    section("Instances", table(["Instance", "Health", "Role", "Release", "Address", "Since"], rows, "No instances are registered."), pages),
-    make("div.halves", history_section(route, ["service", "deployment"], matches), results),
-  ];
+  return all.sort((a, b) => b.trouble - a.trouble || (b.rate ?? 0) - (a.rate ?? 0));
+}
+
+/** @param {Service} service */
+const status = ({ instances, problem, trouble }) => (problem ? (trouble > 1 ? bad : warn)(problem) : instances.length ? state(instances) : make("span.quiet", "not registered"));
+
+/**
+ * @param {Service[]} all
+ * @param {Call[]} observed
+ */
+function map_section(all, observed) {
+  const is_observed = (/** @type {string} */ from, /** @type {string} */ to) => observed.some(({ caller, service }) => caller === from && service === to);
+  const declared = all.flatMap(({ name: caller, instances }) => {
+    const needs = unique(instances.flatMap((one) => one.needs ?? [])).filter((service) => !is_observed(caller, service));
+    return needs.map((service) => ({ caller, service, rate: 0, errors: 0 }));
+  });
+  const every_call = [...observed, ...declared];
+  const linked = all.filter(({ name }) => every_call.some(({ caller, service }) => caller === name || service === name));
+  const shown = linked.slice(0, MAP_MAX).sort((a, b) => a.name.localeCompare(b.name));
+  const is_shown = (/** @type {string} */ name) => !name || shown.some((one) => one.name === name);
+  const calls = every_call.filter(({ caller, service }) => is_shown(caller) && is_shown(service));
+  if (!shown.length) return section("Service map", quiet("It appears when requests pass through a load balancer, or when programs send OTLP traces."));
+  const nodes = shown.map((one) => {
+    const figures = [one.rate && `${UNITS.count(+one.rate.toFixed(1))}/s`, one.p99 && `p99 ${UNITS.seconds(one.p99)}`].filter(Boolean).join(" · ");
+    return { name: one.name, level: ["good", "warn", "bad"][one.trouble] ?? "", status: status(one).textContent ?? "", figures };
+  });
+  const outside = calls.filter(({ caller }) => !caller).reduce((sum, { rate }) => sum + rate, 0);
+  const clients = outside ? [{ name: "", level: "outside", status: "or unknown callers", figures: `${UNITS.count(+outside.toFixed(1))}/s` }] : [];
+  const cut = linked.length > shown.length ? quiet(`Showing ${shown.length} of ${linked.length} services.`) : "";
+  return section("Service map", make("div.wide", service_map([...clients, ...nodes], calls)), cut);
+}
+
+/**
+ * @param {Route} route
+ * @param {Service[]} all
+ */
+function list_section(route, all) {
+  const find = (route.params.get("find") ?? "").toLowerCase();
+  const [shown, pages] = paginate(route, all.filter(({ name, trouble }) => name.toLowerCase().includes(find) && (trouble || !route.params.get("only"))));
+  const rows = shown.map((one) => {
+    const { name, instances, rate, errors, p99 } = one;
+    const failing = instances.find(fails);
+    const figures = [rate ? UNITS.count(+rate.toFixed(2)) : "", error_cell(errors), p99 ? UNITS.seconds(p99) : ""];
+    return [link_to("services", name), status(one), ...figures, unique(instances.map(({ version }) => version)).join(", "), failing?.silent || failing?.why || ""];
+  });
+  return section("", table(["Service", "State", "Requests/s", "Errors", "p99", "Releases", "Failure"], rows, "No matching services."), pages);
+}
+
+/** The cluster's verdict in one line. @param {Route} route */
+function banner(route) {
+  const { value, why } = current_diagnosis();
+  if (!value) return section("", quiet(why ?? "…"));
+  const { sign, verdict, count, firing } = headline_of({ ...route, at: null }, value.summary, value.incidents);
+  const line = make("p", make("strong", sign, verdict), make("span.quiet", count && ` · ${count}`), " · ", link_to("now", "", "Cluster"));
+  return make(value.incidents.length ? "section.verdict.ill" : "section.verdict", make("div", line, firing));
 }
 
 /** @type {import("./base.js").Page} */
@@ -158,25 +128,24 @@ export const services = {
   every_ms: 2000,
   async show(route) {
     if (route.subject) return one_service(route);
-    /** @type {Map<string, Instance[]>} */
-    const by_name = new Map();
-    for (const one of await instances_of("")) by_name.set(one.service, [...(by_name.get(one.service) ?? []), one]);
-    // The registry does not know a service whose instances cannot start.
-    const down = past({ ...route, at: null }).incidents.filter(({ cause, node, until_ms }) => cause === "service down" && !until_ms && !by_name.has(node));
-    for (const { node } of down) by_name.set(node, []);
-    const all = [...by_name].map(([name, its]) => ({ name, its, failing_share: its.length ? its.filter(fails).length / its.length : 1 }));
-    const matching = all.filter(({ name, failing_share }) => name.toLowerCase().includes((route.params.get("find") ?? "").toLowerCase()) && (failing_share || !route.params.get("only")));
-    const [shown, pages] = paginate(route, matching.sort((a, b) => b.failing_share - a.failing_share));
-    const rows = shown.map(({ name, its }) => {
-      const [faulty, releases] = [its.find(fails), unique(its.map(({ version }) => version))];
-      const why = faulty?.silent || faulty?.why || down.find(({ node }) => node === name)?.evidence[0] || "";
-      return [link_to("services", name), state(its), releases.join(", "), links(unique(its.flatMap(({ needs = [] }) => needs))), why];
-    });
-    const failing_share = all.filter((one) => one.failing_share).length;
+    // Nothing is awaited, so that the verdict appears even if the registry cannot be read without a quorum.
+    const [registry, traffic] = [all_instances(), cached("traffic", TRAFFIC_EVERY_MS, load_traffic)];
+    const { incidents: every_incident = [], verdicts = [] } = current_diagnosis().value ?? {};
+    const incidents = every_incident.filter(({ cause }) => SERVICE_CAUSES.includes(cause));
+    const all = combine(registry.value ?? [], traffic.value, incidents, verdicts.flatMap(({ suffering }) => suffering));
+    const failures = [registry.why && `Cannot list the services: ${registry.why}`, traffic.why && `Cannot load the requests: ${traffic.why}`];
+    const top = [banner(route), ...failures.map((text) => (text ? make("p", warn(text)) : ""))];
+    if (!all.length) {
+      const hint = make("p", sentence("Start one with `synod deploy`, register a running program with `synod service register`, or send OTLP traces."));
+      return [title("Services", ""), ...top, registry.value ? section("No services yet", hint) : ""];
+    }
     return [
-      title("Services", `${plural(all.length, "service")}, ${failing_share} unhealthy`),
+      title("Services", `${plural(all.length, "service")}, ${all.filter(({ trouble }) => trouble).length} unhealthy`),
+      ...top,
+      map_section(all, traffic.value?.calls ?? []),
+      incidents_section(incidents.slice(0, INCIDENTS_SHOWN)),
       search(route, "Search by name", choice(route, "only", [["", "All"], ["trouble", "Unhealthy only"]])),
-      section("", table(["Service", "Instances", "Releases", "Needs", "Failure"], rows, all.length ? "No matching services." : "No service is registered."), pages),
+      list_section(route, all),
     ];
   },
 };

@@ -13,9 +13,10 @@ macro_rules! files {
 
 const FILES: &[(&str, &[u8])] = files! {
     "actions.js" "alerts.js" "api.js" "base.js" "cells.js" "console.css" "console.js"
-    "diagnosis.js" "graph.js" "incidents.js" "index.html" "job.js" "jobs.js" "keys.js" "nodes.js"
-    "now.js" "objects.js" "patch.js" "query.js" "services.js" "sessions.js" "usage.js"
-    "zookeeper.js"
+    "dashboards.js" "diagnosis.js" "fields.js" "grafana.js" "graph.js" "incidents.js" "index.html"
+    "job.js" "jobs.js" "keys.js" "nodes.js" "now.js" "objects.js" "panel_table.js" "panels.js"
+    "patch.js" "query.js" "service.js" "service_map.js" "services.js" "sessions.js" "units.js"
+    "usage.js" "variables.js" "zookeeper.js"
 };
 
 /// Serves a static file under [`CONSOLE_PATH`].

@@ -8,6 +8,7 @@ mod cgroup_v2;
 mod commands;
 mod common;
 mod compose;
+mod console;
 mod consul_clients;
 mod consul_differential;
 mod consul_register;

@@ -1,0 +1,229 @@
+//! The console in a real browser, dashboards, and what `synod explain` knows about a service. The
+//! scenarios are the Python scripts in `console`.
+
+use crate::common::http::http_with;
+use crate::common::shell::{run, synod, text, until};
+use crate::common::{Cluster, etcdctl, free_ports, output};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use synod_testkit::{Process, require_program, skip};
+
+/// A rule of the application's owner. It fires later than the ranker reaches its verdict.
+const RULES: &str = "
+groups:
+- name: own
+  interval: 2s
+  rules:
+  - alert: Errors
+    expr: sum by (service) (rate(synod_service_requests_total{code_class='5xx'}[20s])) > 0
+    for: 40s
+";
+
+fn scripts() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/console")
+}
+
+fn require_browser() {
+    require_program("chromium", "apt-get install chromium");
+}
+
+/// Runs a scenario against the cluster's first node, and returns its output.
+fn scenario(cluster: &Cluster, script: &str, args: &[&str]) -> String {
+    let mut command = Command::new("python3");
+    command.arg("-B").arg(scripts().join(script)).args(args).stderr(Stdio::inherit());
+    command.env("SYNOD", env!("CARGO_BIN_EXE_synod")).env("SYNOD_ENDPOINTS", cluster.endpoint(0));
+    let done = command.output().expect("Python runs");
+    assert!(done.status.success(), "{script}: {}", text(&done.stdout));
+    text(&done.stdout)
+}
+
+/// Runs a scenario on a node that takes jobs, with a balancer. Its services are stopped afterwards.
+fn application_scenario(script: &str, settings: &[&str], args: &[&str]) {
+    let mut ports = free_ports(15);
+    let [front, pages, dns] = [(); 3].map(|()| format!("127.0.0.1:{}", ports.remove(0)));
+    let (first, last) = (ports.iter().min().expect("ports"), ports.iter().max().expect("ports"));
+    let offer = format!("ports={first}-{last}");
+    let cluster =
+        Cluster::with_settings(1, &[&["--jobs", "--job-offer", &offer][..], settings].concat());
+    let at = cluster.endpoints();
+    let mut proxy = synod(&at, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
+    let _proxy = Process::spawn(proxy.args(["--policy", "round_robin"]).stdout(Stdio::null()));
+    let flags = tempfile::tempdir().expect("a temporary directory");
+    let flags_dir = flags.path().to_str().expect("a UTF-8 path");
+    println!("{}", scenario(&cluster, script, &[&[front.as_str(), flags_dir][..], args].concat()));
+    for service in ["shop", "cart", "stock", "web", "db"] {
+        run(&at, &["job", "stop", service]);
+    }
+}
+
+#[test]
+fn browser_shows_the_map_and_the_slow_instance_and_changes_the_service() {
+    require_browser();
+    application_scenario("application.py", &[], &[]);
+}
+
+#[test]
+fn verdict_reaches_alerts_and_rollbacks_and_a_recurrence_shows_its_note() {
+    let rules = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(rules.path(), RULES).expect("the rules are written");
+    let port = free_ports(1)[0].to_string();
+    let (file, hook) = (rules.path().display().to_string(), format!("http://127.0.0.1:{port}/"));
+    let settings = ["--monitor-rules", &file, "--monitor-webhooks", &hook];
+    application_scenario("incident.py", &settings, &[&port]);
+}
+
+#[test]
+fn browser_draws_every_kind_of_panel_and_the_builtin_dashboards() {
+    require_browser();
+    println!("{}", scenario(&Cluster::start(1), "dashboards.py", &[]));
+}
+
+/// `SYNOD_DASHBOARDS` names a directory of dashboards in Grafana's format. Each gets a node of its
+/// own, with series that are invented from its queries.
+#[test]
+fn browser_draws_nine_tenths_of_the_panels_of_public_dashboards() {
+    require_browser();
+    let Some(dir) = std::env::var_os("SYNOD_DASHBOARDS") else {
+        skip("SYNOD_DASHBOARDS does not name a directory of Grafana dashboards")
+    };
+    let mut totals = BTreeMap::<String, u64>::new();
+    for file in std::fs::read_dir(dir).expect("the directory exists").flatten() {
+        let path = file.path().display().to_string();
+        let printed = scenario(&Cluster::start(1), "dashboards.py", &[&path]);
+        println!("{}: {}", file.file_name().display(), printed.trim());
+        for (state, count) in serde_json::from_str::<BTreeMap<String, u64>>(&printed).expect("JSON")
+        {
+            *totals.entry(state).or_default() += count;
+        }
+    }
+    let (drawn, all) = (totals.get("drawn").copied().unwrap_or(0), totals.values().sum::<u64>());
+    println!("{drawn} of {all} panels are drawn with data: {totals:?}");
+    assert!(all > 0 && drawn * 10 >= all * 9);
+}
+
+/// Runs a command, and returns its output or its error message.
+fn attempt(at: &str, args: &[&str]) -> Result<String, String> {
+    let done = run(at, args);
+    if done.status.success() { Ok(text(&done.stdout)) } else { Err(text(&done.stderr)) }
+}
+
+/// Enables authentication. `ann` may edit dashboards, `bob` may read them and the timeline, and only
+/// `ann` may write below `app/`.
+fn add_users(at: &str) {
+    for words in [
+        "user add root:root",
+        "user add ann:ann",
+        "user add bob:bob",
+        "role add editor",
+        "role grant-permission editor readwrite synod/dashboard/ --prefix",
+        "role grant-permission editor readwrite app/ --prefix",
+        "user grant-role ann editor",
+        "role add viewer",
+        "role grant-permission viewer read synod/dashboard/ --prefix",
+        "role grant-permission viewer read synod/api/metrics",
+        "user grant-role bob viewer",
+        "auth enable",
+    ] {
+        let words: Vec<&str> = ["--endpoints", at].into_iter().chain(words.split(' ')).collect();
+        let (ok, out, err) = output(&etcdctl(), &words);
+        assert!(ok, "{words:?}: {out}{err}");
+    }
+}
+
+#[test]
+fn dashboards_are_imported_exported_and_removed_with_key_permissions() {
+    let cluster = Cluster::with_settings(1, &["--bcrypt-cost", "4"]);
+    let (at, file) = (cluster.endpoints(), scripts().join("panels.json"));
+    add_users(&at);
+    let by = |user: &str, args: &[&str]| {
+        attempt(&at, &[&["dashboard", "--user", &format!("{user}:{user}")][..], args].concat())
+    };
+    let refused = |user: &str, args: &[&str], why: &str| {
+        let error = by(user, args).expect_err("it is refused");
+        assert!(error.contains(why), "{args:?}: {error}");
+    };
+    let path = file.to_str().expect("a UTF-8 path");
+    refused("bob", &["import", path], "permission denied");
+    by("ann", &["import", path]).expect("ann may import");
+    refused("ann", &["import", path], "--replace");
+    by("ann", &["import", path, "--replace"]).expect("ann may replace it");
+    refused("ann", &["import", path, "--name", "../x"], "invalid dashboard name");
+    refused("ann", &["import", "-"], "not valid JSON");
+    refused("ann", &["remove", "synod-host"], "built in");
+
+    let parse = |json: &str| serde_json::from_str::<Value>(json).expect("JSON");
+    let exported = by("bob", &["export", "all-panels"]).expect("bob may export");
+    assert_eq!(parse(&exported), parse(&std::fs::read_to_string(&file).expect("the file")));
+    let save = |credentials: &str| {
+        let headers = format!("synod-action: 1\r\nAuthorization: Basic {credentials}\r\n");
+        let path = "/synod/action/save-panel?name=all-panels&title=Up&query=up";
+        http_with(&at, "POST", path, &headers, "").0
+    };
+    // `bob:bob` and `ann:ann`.
+    assert_eq!([save("Ym9iOmJvYg=="), save("YW5uOmFubg==")], [409, 200]);
+    let listed = by("bob", &["list", "--output", "json"]).expect("bob may list");
+    let first = parse(listed.lines().next().expect("a line"));
+    assert!(first["name"] == "all-panels" && first["panels"] == 11, "{listed}");
+
+    refused("bob", &["remove", "all-panels"], "permission denied");
+    by("ann", &["remove", "all-panels"]).expect("ann may remove it");
+    refused("ann", &["export", "all-panels"], "there is no dashboard");
+}
+
+/// Creates an empty object, and its bucket, with the cluster's key pair.
+fn put_object(cluster: &Cluster, object: &str) {
+    let url = crate::objects::url(cluster, 0);
+    let pair = attempt(&cluster.endpoints(), &["object", "key"]).expect("a key pair");
+    let values = pair.split_whitespace().filter_map(|word| Some(word.split_once('=')?.1));
+    let user = values.collect::<Vec<_>>().join(":");
+    for path in [object.split('/').next().expect("a bucket"), object] {
+        until(path, || {
+            let mut curl = Command::new("curl");
+            curl.args(["-sf", "-X", "PUT", "-u", &user, "--aws-sigv4", "aws:amz:us-east-1:s3"]);
+            curl.args(["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", &format!("{url}/{path}")]);
+            curl.output().expect("curl runs").status.success()
+        });
+    }
+}
+
+#[test]
+fn timeline_has_job_starts_and_rare_writes_with_their_author() {
+    let s3 = ["--listen-s3-urls", "http://127.0.0.1:0"];
+    let cluster =
+        Cluster::with_settings(2, &[&["--jobs", "--bcrypt-cost", "4"][..], &s3[..]].concat());
+    let (writer, reader) = (cluster.endpoint(0), cluster.endpoint(1));
+    let baseline = cluster.nodes[1].dir.join("recorder/changes.json");
+    until("the baseline", || {
+        std::fs::read_to_string(&baseline).is_ok_and(|all| all.contains("rollback"))
+    });
+    let job = ["job", "run", "--name", "report", "--detach", "--anyway", "--command", "true"];
+    attempt(&writer, &job).expect("the job is submitted");
+    put_object(&cluster, "site/index.html");
+    add_users(&cluster.endpoints());
+    let by = |user: &str, args: &[&str]| {
+        attempt(&writer, &[args, &["--user", user][..]].concat()).expect("the write succeeds");
+    };
+    for count in 0..8 {
+        by("ann:ann", &["put", "app/counter", &count.to_string()]);
+    }
+    by("ann:ann", &["put", "app/config", "secret-value"]);
+    by("ann:ann", &["del", "app/config"]);
+    by("root:root", &["file", "set", "flags", "on"]);
+
+    let changes = |user: &str| attempt(&reader, &["explain", "--changes", "--user", user]);
+    for line in [
+        "Job report was submitted",
+        "Object site/index.html was written",
+        "Key app/config was written by ann@127.0.0.1",
+        "Key app/config was deleted by ann@127.0.0.1",
+        "flags was written by root@127.0.0.1",
+    ] {
+        until(line, || changes("root:root").is_ok_and(|all| all.contains(line)));
+    }
+    let all = changes("root:root").expect("root sees the timeline");
+    assert!(all.matches("app/counter").count() <= 4 && !all.contains("secret-value"), "{all}");
+    let limited = changes("bob:bob").expect("bob sees the timeline");
+    assert!(limited.contains("Job report") && !limited.contains("app/"), "{limited}");
+}

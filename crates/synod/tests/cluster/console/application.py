@@ -1,0 +1,92 @@
+"""Uses the console as the owner of an application would: `application.py BALANCER DIRECTORY`."""
+
+import json
+import sys
+
+from browser import Browser, synod, wait_for
+from shop import deploy_arguments, start_load
+
+balancer, flags = sys.argv[1:]
+
+
+def deploy(name: str, count: int, release: str, *callees: str) -> None:
+    synod(*deploy_arguments(name, count, release, balancer, flags, *callees))
+
+
+def map_leads_to_the_service(page: Browser) -> None:
+    page.open("")
+    page.expect("nav [aria-current]", "Services")
+    for call in (" shop", "shop cart", "shop stock", "cart stock"):
+        page.expect(f'.service-map [data-call="{call}"]')
+    page.expect('[data-service="shop"]', "3 of 3 healthy")
+    page.check_layouts("services")
+    page.run("location = document.querySelector('a:has([data-service=shop])').href.baseVal")
+
+
+def slow_instance_is_obvious(page: Browser) -> None:
+    page.expect(".title", "1 slow instance")
+    first = page.expect(".usage tbody tr:first-child", "times slower")
+    assert first.startswith("0@") and len(page.texts(".usage .slow")) == 1, first
+    for width in (390, 1440):
+        page.resize(width, 800)
+        bottom = page.run("document.querySelector('.slow').getBoundingClientRect().bottom")
+        assert bottom < 800, f"it is below the fold at {width} pixels"
+    colors = page.run(
+        "[...document.querySelectorAll('.usage tbody tr')]"
+        ".map((row) => getComputedStyle(row).backgroundColor)"
+    )
+    assert colors[0] != colors[1] == colors[2], colors
+    page.fill("#range", "300")
+    page.expect(".charts .release", "v2")
+    page.expect(".logs pre", "shop 2.0 is listening")
+    page.expect("td", "shop → cart")
+    page.check_layouts("service")
+
+
+def buttons_scale_and_revert(page: Browser) -> None:
+    page.click("[data-action=scale]")
+    page.fill("#inputs [name=count]", "2")
+    page.click("#do")
+    page.expect(".title", "2 of 2 healthy")
+    page.click("[data-action=revert]")
+    assert page.texts("#inputs option") == ["1"]
+    page.click("#do")
+    page.expect(".logs pre", "shop 1.0 is listening")
+    page.expect(".charts .release", "v3")
+
+
+def query_is_saved_as_a_panel(page: Browser) -> None:
+    query = "sum by (service) (rate(synod_service_requests_total[30s]))"
+    page.open(f"#query?find={query}")
+    page.click("[data-action=save-panel]")
+    page.fill("#inputs [name=name]", "synod-host")
+    page.fill("#inputs [name=title]", "<b>Requests</b>")
+    page.click("#do")
+    page.expect("#outcome", "is built in")
+    page.fill("#inputs [name=name]", "shop")
+    page.click("#do")
+    page.expect(".panel[data-state=drawn] h3", "<b>Requests</b>")
+    page.expect(".panel .legend", "cart")
+    [panel] = json.loads(synod("dashboard", "export", "shop"))["panels"]
+    assert panel["targets"][0]["expr"] == query, panel
+
+
+def every_page_loads(page: Browser) -> None:
+    links = page.run("[...document.querySelectorAll('nav a')].map((link) => link.hash)")
+    for link in [*links, "#jobs/shop", "#nodes/n0"]:
+        page.open(link)
+        page.expect("#page h1")
+
+
+wait_for("a node for jobs", lambda: synod("job", "nodes").strip())
+deploy("stock", 1, "1.0")
+deploy("cart", 1, "1.0", "stock")
+deploy("shop", 3, "1.0", "cart", "stock")
+start_load(balancer, "shop", 4)
+deploy("shop", 3, "2.0", "cart", "stock")
+with Browser() as browser:
+    map_leads_to_the_service(browser)
+    slow_instance_is_obvious(browser)
+    buttons_scale_and_revert(browser)
+    query_is_saved_as_a_panel(browser)
+    every_page_loads(browser)

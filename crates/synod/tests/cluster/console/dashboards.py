@@ -1,0 +1,117 @@
+"""Draws dashboards in the console.
+
+    dashboards.py           checks the panels of `panels.json`, and Synod's own dashboards
+    dashboards.py FILE      draws FILE with invented series, and prints its panels' states as JSON
+"""
+
+import json
+import sys
+import tempfile
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import sample_series
+from browser import TIME_SCALE, Browser, synod
+
+PANELS = Path(__file__).with_name("panels.json")
+#: Resolves to the milliseconds since the page began to load, once no panel is loading.
+LOADED = """new Promise((done) => {
+  const is_ready = () => document.querySelector('.panel, #page .bad')
+    && !document.querySelector('[data-state=loading]');
+  const check = () => is_ready() ? done(performance.now()) : requestAnimationFrame(check);
+  check();
+})"""
+
+
+def show(page: Browser, name: str) -> list[list[str]]:
+    """Opens a dashboard, and returns the state and text of each panel."""
+    page.open(f"#dashboards/{name}?range=900&rows=all")
+    page.expect(".panel")
+    page.run(LOADED)
+    panels = "[...document.querySelectorAll('.panel')]"
+    return list(page.run(f"{panels}.map((one) => [one.dataset.state, one.innerText])"))
+
+
+def store(name: str, dashboard: Any) -> None:
+    with tempfile.NamedTemporaryFile("w") as file:
+        json.dump(dashboard, file)
+        file.flush()
+        synod("dashboard", "import", file.name, "--name", name)
+
+
+def every_kind_of_panel_is_drawn(page: Browser) -> None:
+    sample_series.write([{"__name__": "queue_jobs", "queue": name} for name in ("a.b", "mail")])
+    synod("dashboard", "import", str(PANELS))
+    show(page, "all-panels")
+    for kind, title, text in [
+        ("stat", "Size", "3 MiB"),
+        ("stat", "Legacy state", "Up"),
+        ("gauge", "Load", "93 %"),
+        ("bargauge", "Jobs", "mail"),
+        ("table", "Queues", "Queue nameJobsShare"),
+        ("table", "Queues", "25 %"),
+        ("timeseries", "Rate", "queue a.b"),
+        ("timeseries", "Legacy graph", "250 ms"),
+        ("stat", "Queue mail", "1"),
+    ]:
+        panels = page.texts(f".panel[data-kind={kind}][data-state=drawn]")
+        assert any(one.startswith(title) and text in one for one in panels), (title, text, panels)
+    assert page.run("document.querySelector('.gauge').style.getPropertyValue('--c')") == "#e0463a"
+    page.expect(".unsupported", "Heat: the panel type heatmap is not supported")
+    page.expect("[data-state=failed]", "Typo")
+    page.check_layouts("dashboard")
+    page.fill("[data-param=var-queue]", "a.b")
+    page.expect("[data-kind=table]", "a.b")
+    page.open("#dashboards/all-panels?var-queue=a.b")
+    assert "mail" not in page.expect("[data-kind=table][data-state=drawn]")
+    assert not any("Queue a.b" in title for title in page.texts(".panel h3")), "its row is closed"
+    page.click("button.row")
+    page.expect("[data-state=drawn]", "Queue a.b")
+
+
+def builtin_dashboards_are_drawn(page: Browser) -> None:
+    listed = [json.loads(line) for line in synod("dashboard", "list", "-o", "json").splitlines()]
+    builtin = [one for one in listed if one["builtin"]]
+    assert len(builtin) == 5, listed
+    for one in builtin:
+        panels = show(page, one["name"])
+        states = Counter(state for state, _ in panels)
+        assert states["drawn"] and states["drawn"] + states["empty"] == one["panels"], panels
+        if one["name"] == "synod-cluster":
+            page.check_layouts(one["name"])
+
+
+def thirty_panels_load_in_time(page: Browser) -> None:
+    names = [f"metric_{number}_total" for number in range(30)]
+    sample_series.write([{"__name__": name, "host": str(i)} for name in names for i in range(5)])
+    targets = [[{"expr": f"rate({name}[$__rate_interval])"}] for name in names]
+    store("thirty", {"panels": [{"type": "timeseries", "targets": one} for one in targets]})
+    times = []
+    for _ in range(3):
+        page.open("#dashboards/thirty?range=900")
+        page.expect("nav a")
+        times.append(round(page.run(LOADED)))
+        assert len(page.texts("[data-state=drawn] .line")) == 150
+    print(f"30 panels with 5 series each loaded in {times} ms")
+    assert min(times) < 2000 * TIME_SCALE, times
+
+
+def count_panels(page: Browser, file: Path) -> None:
+    synod("dashboard", "import", str(file), "--name", "public")
+    sample_series.write(sample_series.label_sets(json.loads(synod("dashboard", "export", "public"))))
+    panels = show(page, "public")
+    for state, text in panels:
+        if state != "drawn":
+            print(f"{file.name}: {state}: {' '.join(text.split())}", file=sys.stderr)
+    page.check_layouts(file.stem)
+    print(json.dumps(Counter(state for state, _ in panels)))
+
+
+with Browser() as browser:
+    if sys.argv[1:]:
+        count_panels(browser, Path(sys.argv[1]))
+    else:
+        every_kind_of_panel_is_drawn(browser)
+        builtin_dashboards_are_drawn(browser)
+        thirty_panels_load_in_time(browser)

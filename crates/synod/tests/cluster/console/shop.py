@@ -1,0 +1,60 @@
+"""A small application for the console's tests, and its load.
+
+As a program it is one service: `shop.py NAME RELEASE BALANCER FLAGS [CALLEE...]`. A file `FLAGS/NAME`
+makes the service NAME fail, as does the release `broken`. Task 0 of `shop` is slow."""
+
+import contextlib
+import http.client
+import http.server
+import os
+import sys
+import threading
+import time
+from pathlib import Path
+
+
+def get(balancer: str, service: str) -> int:
+    with contextlib.closing(http.client.HTTPConnection(balancer, timeout=10)) as connection:
+        try:
+            connection.request("GET", f"/{service}/")
+            return connection.getresponse().status
+        except OSError:
+            return 503
+
+
+def deploy_arguments(name: str, count: int, *arguments: str) -> list[str]:
+    size = ["--count", str(count), "--cores", "0.05", "--memory", "128MiB", "--check-path", "/up"]
+    program = [sys.executable, "-u", str(Path(__file__).resolve()), name, *arguments]
+    return ["deploy", name, *size, "--command", *program]
+
+
+def start_load(balancer: str, service: str, clients: int) -> None:
+    def run() -> None:
+        while True:
+            get(balancer, service)
+            time.sleep(0.3)
+
+    for _ in range(clients):
+        threading.Thread(target=run, daemon=True).start()
+
+
+class Service(http.server.BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self.send_response(200 if self.path == "/up" else self.status())
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+
+    def status(self) -> int:
+        name, release, balancer, flags, *callees = sys.argv[1:]
+        time.sleep(1.5 if (name, os.environ["SYNOD_TASK"]) == ("shop", "0") else 0.01)
+        statuses = [get(balancer, callee) for callee in callees]
+        return 500 if release == "broken" or Path(flags, name).exists() else max([200, *statuses])
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+if __name__ == "__main__":
+    print(f"{sys.argv[1]} {sys.argv[2]} is listening")
+    address = ("127.0.0.1", int(os.environ["PORT"]))
+    http.server.ThreadingHTTPServer(address, Service).serve_forever()
