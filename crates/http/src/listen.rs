@@ -103,6 +103,7 @@ impl InProcess {
             address: LOCAL_ADDRESS,
             certificate: None,
             encrypted: false,
+            tls_version: None,
             identity: Principal::Member,
         })
     }
@@ -314,16 +315,25 @@ async fn establish(
     address: SocketAddr,
     guard: ConnectionGuard,
     listener: &mut Listener,
-) -> Option<(SniffedStream<Metered<Stream>>, bool, PeerCertificate)> {
+) -> Option<Established> {
     let (stream, peer) = match stream {
         Stream::Plain(stream) => accept_tls(stream, address, listener).await?,
         local => (local, PeerCertificate::default()),
     };
+    let tls_version = stream.tls_version();
     let metered = Metered { stream, guard, write_timer: None };
     match tokio::time::timeout(HEADER_TIMEOUT, sniff_protocol(metered)).await {
-        Ok(Ok(Some((metered, http2)))) => Some((metered, http2, peer)),
+        Ok(Ok(Some((metered, http2)))) => Some(Established { metered, http2, peer, tls_version }),
         _ => None,
     }
+}
+
+/// A connection that is ready for its first request.
+struct Established {
+    metered: SniffedStream<Metered<Stream>>,
+    http2: bool,
+    peer: PeerCertificate,
+    tls_version: Option<&'static str>,
 }
 
 /// Performs the TLS handshake if the listener has TLS. On a dual listener, clears `listener.tls`
@@ -361,13 +371,13 @@ async fn serve_connection(
         begun = establish(stream, address, open, &mut listener) => begun,
         () = too_late => None,
     };
-    let Some((metered, http2, peer)) = begun else { return };
+    let Some(Established { metered, http2, peer, tls_version }) = begun else { return };
     let Listener { router, streams, tls, serves, .. } = listener;
     let certificate = peer
         .serial()
         .map(|serial| Arc::new(ClientCertificate::new(peer.name.clone(), &serial, peer.issued_ms)));
     let caller =
-        Caller { address, certificate, encrypted: tls.is_some(), identity: Principal::Anonymous };
+        Caller { address, certificate, encrypted: tls.is_some(), tls_version, identity: Principal::Anonymous };
     let service = service_fn(move |request| {
         let (router, caller) = (router.clone(), caller.clone());
         async move { Ok::<_, Infallible>(router.dispatch(serves, request, caller).await) }

@@ -38,6 +38,8 @@ pub struct Caller {
     pub certificate: Option<Arc<ClientCertificate>>,
     /// Whether the connection uses TLS.
     pub encrypted: bool,
+    /// The connection's TLS version, such as `1.3`.
+    pub tls_version: Option<&'static str>,
     /// The identity that the guard authenticated.
     pub identity: Principal,
 }

@@ -215,6 +215,12 @@ pub async fn start(
     }
 }
 
+/// The key that exists once all members have supported encrypted objects, so that later requests need
+/// not reach all of them.
+const ENCRYPTION_ENABLED: &str = "synod/s3/_encryption";
+/// The name under which the keys of objects are sealed.
+const OBJECT_KEY: &[u8] = b"the key of an object";
+
 /// The object store's view of this member's keyspace.
 struct MemberKeyspace(Keys);
 
@@ -278,6 +284,28 @@ impl Keyspace for MemberKeyspace {
                 }
             }
         })
+    }
+
+    fn enable_encryption(&self) -> KeyspaceFuture<'_, ()> {
+        Box::pin(async {
+            if self.get(ENCRYPTION_ENABLED.into()).await?.is_some() {
+                return Ok(());
+            }
+            if let Some(member) = self.0.handle().outdated_for_encryption().await.first() {
+                let reason = format!("encryption is not available yet: {member}");
+                return Err(KeyspaceError::Unavailable(reason));
+            }
+            let puts = vec![(ENCRYPTION_ENABLED.into(), Vec::new())];
+            self.commit(WriteBatch { puts, ..WriteBatch::default() }).await.map(drop)
+        })
+    }
+
+    fn seal_key(&self, key: &[u8]) -> Result<Vec<u8>, KeyspaceError> {
+        Ok(self.0.sealer().seal(OBJECT_KEY, key).map_err(to_fault)?.to_vec())
+    }
+
+    fn open_key(&self, sealed: &[u8]) -> Result<Vec<u8>, KeyspaceError> {
+        Ok(self.0.sealer().open(OBJECT_KEY, &sealed.to_vec().into()).map_err(to_fault)?.to_vec())
     }
 
     fn users(&self) -> Arc<AuthStore> {

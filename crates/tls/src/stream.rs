@@ -31,6 +31,13 @@ impl Stream {
         Some((stream.local_addr().ok()?, stream.peer_addr().ok()?))
     }
 
+    /// Returns the TLS version of an accepted connection: `1.2` or `1.3`.
+    pub fn tls_version(&self) -> Option<&'static str> {
+        let Stream::Accepted(stream) = self else { return None };
+        let is_latest = stream.get_ref().1.protocol_version()? == rustls::ProtocolVersion::TLSv1_3;
+        Some(if is_latest { "1.3" } else { "1.2" })
+    }
+
     /// Returns the negotiated ALPN protocol, if any.
     pub fn protocol(&self) -> Option<&[u8]> {
         match self {

@@ -42,7 +42,7 @@ const BUCKET_ACTIONS: [ActionRow; 36] = [
     ("PUT", "versioning", "PutBucketVersioning", ""),
     ("GET", "versions", "ListBucketVersions", ""),
     ("GET", "website", "GetBucketWebsite", ""),
-    ("PUT", "encryption", "PutEncryptionConfiguration", ""),
+    ("PUT DELETE", "encryption", "PutEncryptionConfiguration", ""),
     ("PUT", "logging", "PutBucketLogging", ""),
     ("PUT", "notification", "PutBucketNotification", ""),
 ];

@@ -11,20 +11,35 @@ use std::cmp::Ordering;
 use std::net::IpAddr;
 
 /// The supported condition keys, in lowercase.
-const KEYS: [&str; 22] = [
+const KEYS: [&str; 40] = [
     "aws:currenttime",
     "aws:epochtime",
+    "aws:principalisawsservice",
+    "aws:principaltype",
     "aws:referer",
     "aws:securetransport",
     "aws:sourceip",
     "aws:useragent",
     "aws:username",
+    "aws:viaawsservice",
+    "s3:authtype",
     "s3:delimiter",
+    "s3:if-match",
+    "s3:if-none-match",
     "s3:max-keys",
+    "s3:object-lock-legal-hold",
+    "s3:object-lock-mode",
+    "s3:object-lock-remaining-retention-days",
+    "s3:object-lock-retain-until-date",
+    "s3:objectcreationoperation",
     "s3:prefix",
     REQUEST_TAG_KEYS,
+    "s3:signatureage",
+    "s3:signatureversion",
+    "s3:tlsversion",
     "s3:versionid",
     "s3:x-amz-acl",
+    "s3:x-amz-content-sha256",
     COPY_SOURCE,
     "s3:x-amz-grant-full-control",
     "s3:x-amz-grant-read",
@@ -32,8 +47,11 @@ const KEYS: [&str; 22] = [
     "s3:x-amz-grant-write",
     "s3:x-amz-grant-write-acp",
     "s3:x-amz-metadata-directive",
+    "s3:x-amz-object-ownership",
     "s3:x-amz-server-side-encryption",
+    "s3:x-amz-server-side-encryption-customer-algorithm",
     "s3:x-amz-storage-class",
+    "s3:x-amz-website-redirect-location",
 ];
 /// Its value is `BUCKET/KEY`, decoded, without a leading slash and without a version.
 pub const COPY_SOURCE: &str = "s3:x-amz-copy-source";
@@ -231,14 +249,14 @@ impl Condition {
     /// Returns whether the condition limits access to specific users or networks, which makes its
     /// statement non-public.
     pub fn is_narrow(&self) -> bool {
-        let batch_size = |value: &String| match self.comparison {
+        let is_fixed = |value: &String| match self.comparison {
             Comparison::Address => Cidr::parse(value).is_some_and(|network| network.is_small()),
             Comparison::Text => !value.contains("${"),
             Comparison::Pattern => !value.contains("${") && !value.contains(['*', '?']),
             _ => false,
         };
         let names = ["aws:sourceip", "aws:username"].contains(&&*self.key);
-        names && self.requires_value() && self.values.iter().all(batch_size)
+        names && self.requires_value() && self.values.iter().all(is_fixed)
     }
 
     /// Returns whether the condition requires the key to be present with a listed value.

@@ -1,7 +1,11 @@
 //! A request's values for policy condition keys.
 
 use super::condition::{COPY_SOURCE, OBJECT_TAG, REQUEST_TAG, REQUEST_TAG_KEYS};
-use crate::api::router::S3Request;
+use crate::api::bucket_config::PropertyDocument;
+use crate::api::object_lock::{LEGAL_HOLD_HEADER, MODE_HEADER, RETAIN_UNTIL_HEADER};
+use crate::api::router::{S3Request, subresource_of};
+use crate::api::xml::Element;
+use crate::auth::signing::Signing;
 use crate::api::tagging::{self, Tags};
 use crate::auth::identity::Requester;
 use crate::{api::copy, time};
@@ -27,7 +31,46 @@ impl ConditionKeys<'_> {
             let value = call.head.headers.get(name)?;
             Some(String::from_utf8_lossy(value.as_bytes()).into_owned())
         };
+        let signing = call.head.extensions.get::<Signing>();
+        // A request with a document ignores the headers for the same property.
+        let lock = |element: &str, name: &str| match self.document() {
+            Some(document) => document?.get(element).map(str::to_owned),
+            None => header(name),
+        };
+        let until = || time::parse_iso(&lock("RetainUntilDate", RETAIN_UNTIL_HEADER)?);
         let found = match key {
+            "aws:principalisawsservice" | "aws:viaawsservice" => signing.map(|_| "false".into()),
+            "aws:principaltype" => Some(
+                match self.requester {
+                    Requester::Anonymous => "Anonymous",
+                    Requester::Cluster => "Account",
+                    Requester::User(..) => "User",
+                }
+                .into(),
+            ),
+            "s3:authtype" => signing.map(|signing| signing.auth_type.into()),
+            "s3:signatureversion" => signing.map(|signing| signing.version.into()),
+            "s3:signatureage" => {
+                signing.map(|signing| time::now().saturating_sub(signing.signed_ms).to_string())
+            }
+            // Only a signature in a header can cover the body.
+            "s3:x-amz-content-sha256" => match signing.map(|signing| signing.auth_type) {
+                Some("REST-HEADER") => header("x-amz-content-sha256"),
+                other => other.map(|_| "UNSIGNED-PAYLOAD".into()),
+            },
+            "s3:tlsversion" => caller.and_then(|caller| caller.tls_version).map(str::to_owned),
+            "s3:if-match" => header("if-match"),
+            "s3:if-none-match" => header("if-none-match"),
+            "s3:objectcreationoperation" => {
+                let operation = (call.head.method.as_str(), subresource_of(&call.head.method, &call.query));
+                Some(matches!(operation, ("PUT", "") | ("POST", "uploadId")).to_string())
+            }
+            "s3:object-lock-mode" => lock("Mode", MODE_HEADER),
+            "s3:object-lock-legal-hold" => lock("Status", LEGAL_HOLD_HEADER),
+            "s3:object-lock-retain-until-date" => until().map(time::iso),
+            "s3:object-lock-remaining-retention-days" => {
+                until().map(|ms| ms.saturating_sub(time::now()).div_ceil(time::DAY_MS).to_string())
+            }
             "aws:currenttime" => Some(time::iso(time::now())),
             "aws:epochtime" => Some((time::now() / 1_000).to_string()),
             "aws:referer" => header("referer"),
@@ -50,7 +93,15 @@ impl ConditionKeys<'_> {
         found.into_iter().collect()
     }
 
+    /// Returns the request's document if it should have one, and that is `None` if it is malformed.
+    fn document(&self) -> Option<Option<&Element>> {
+        self.call.head.extensions.get::<PropertyDocument>().map(|document| document.root().ok())
+    }
+
     fn request_tags(&self) -> Tags {
+        if let Some(document) = self.document() {
+            return document.and_then(|root| tagging::of_object(root).ok()).unwrap_or_default();
+        }
         if sets_tags(self.call) {
             tagging::from_headers(&self.call.head.headers).unwrap_or_default()
         } else {

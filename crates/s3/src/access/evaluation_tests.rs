@@ -294,3 +294,50 @@ async fn rotation_invalidates_all_key_pairs_and_presigned_urls() {
     by(&mut nodes, &ann, &[("PUT", "/b/y", NONE, "new", 200), ("GET", "/b/x", NONE, "", 200)])
         .await;
 }
+
+async fn deny_if(nodes: &TestCluster, actions: &[&str], condition: Value) {
+    set_policy(nodes, &[with_condition(statement("Deny", "*", actions), condition)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conditions_see_the_signature() {
+    let nodes = TestCluster::start().await;
+    nodes.put("/b/x", b"data").await;
+    let host = nodes.serving[0].addresses[0].to_string();
+    let old = presign(&nodes.access, &http::Method::GET, &host, "/b/x", &[], time::now() / 1_000 - 300, 600);
+    let old = &old[old.find("/b/x").expect("a path")..];
+    for (condition, by_header, by_url) in [
+        (json!({"NumericGreaterThan": {"s3:signatureAge": 200_000}}), 200, 403),
+        (json!({"NumericGreaterThan": {"s3:signatureAge": 900_000}}), 200, 200),
+        (json!({"StringNotEquals": {"s3:authType": "REST-QUERY-STRING"}}), 403, 200),
+        (json!({"StringEquals": {"s3:signatureversion": "AWS4-HMAC-SHA256"}}), 403, 403),
+        (json!({"StringEquals": {"aws:PrincipalType": "Account"}}), 403, 403),
+        (json!({"Null": {"s3:TlsVersion": true}}), 403, 403),
+    ] {
+        deny_if(&nodes, &["s3:GetObject"], condition.clone()).await;
+        assert_eq!(nodes.request_text("GET", "/b/x", &[], "").await.0, by_header, "{condition}");
+        assert_eq!(nodes.request_unsigned("GET", old, &[], b"").await.0, by_url, "{condition}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conditions_see_properties_in_headers_and_in_documents() {
+    let nodes = TestCluster::start().await;
+    enable_lock(&nodes).await;
+    nodes.put("/b/x", b"data").await;
+    let too_long = json!({"NumericGreaterThan": {"s3:object-lock-remaining-retention-days": 10}});
+    deny_if(&nodes, &["s3:PutObjectRetention"], too_long).await;
+    for (days, status) in [(11, 403), (9, 200)] {
+        let until = time::iso(time::now() + days * time::DAY_MS);
+        let body = format!("<Retention><Mode>GOVERNANCE</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>");
+        nodes.assert_responses(&[("PUT", "/b/x?retention=", &body, status, "")]).await;
+        let headers = [("x-amz-object-lock-mode", "GOVERNANCE"), ("x-amz-object-lock-retain-until-date", &until)];
+        assert_eq!(nodes.request_text("PUT", "/b/y", &headers, "data").await.0, status);
+    }
+    deny_if(&nodes, &["s3:PutObjectTagging"], json!({"StringEquals": {"s3:RequestObjectTag/a": "no"}})).await;
+    for (value, status) in [("no", 403), ("yes", 200)] {
+        let body = format!("<Tagging><TagSet><Tag><Key>a</Key><Value>{value}</Value></Tag></TagSet></Tagging>");
+        let decoy = [("x-amz-tagging", "a=other")];
+        assert_eq!(nodes.request_text("PUT", "/b/x?tagging=", &decoy, &body).await.0, status);
+    }
+}

@@ -194,12 +194,6 @@ impl Statement {
         let actions: Vec<_> = actions.collect();
         let conditions = fields.get("Condition").map(condition::parse_conditions).transpose()?;
         let conditions = conditions.unwrap_or_default();
-        // These tags are in the body, which is not yet read at authorization time.
-        if actions.contains(&"PutObjectTagging")
-            && conditions.iter().any(|one| one.key.starts_with(REQUEST_TAG.trim_end_matches('/')))
-        {
-            return Err(S3Error::not_implemented("conditions on new tags for s3:PutObjectTagging"));
-        }
         let name = fields.get("Sid").and_then(Value::as_str).filter(|name| !name.is_empty());
         Ok(Statement {
             name: name.map_or_else(|| format!("number {number}"), |name| format!("{name:?}")),

@@ -1,5 +1,6 @@
 //! GetObjectAttributes: the metadata of an object and its multipart parts.
 
+use crate::api::encryption::{self, CUSTOMER};
 use crate::api::checksum::checksum_type;
 use crate::api::objects::set;
 use crate::api::router::{S3Request, xml_response};
@@ -33,6 +34,7 @@ pub async fn get(call: &S3Request) -> S3Result<Response<Body>> {
     }
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
     let head = require_version(&call.ctx, &call.bucket, &call.key, call.version()).await?.head;
+    encryption::unlock(call, head.encryption.as_ref(), CUSTOMER)?;
     let wanted = |name: &str| requested.contains(&name);
     let mut xml = XmlWriter::new("GetObjectAttributesResponse");
     if wanted("ETag") {
@@ -71,11 +73,11 @@ fn write_parts(call: &S3Request, head: &ObjectMeta, xml: &mut XmlWriter) -> S3Re
     };
     let limit = number("x-amz-max-parts", MAX_LISTED_PARTS)?.min(MAX_LISTED_PARTS);
     let before = number("x-amz-part-number-marker", 0)?;
-    let shown = head.pieces.iter().enumerate().skip(before).take(limit);
+    let shown = head.piece_sizes().into_iter().enumerate().skip(before).take(limit);
     let last = shown.clone().next_back().map_or(before, |(at, _)| at + 1);
     xml.open("ObjectParts").value("IsTruncated", last < head.pieces.len()).value("MaxParts", limit);
     xml.value("PartNumberMarker", before).value("NextPartNumberMarker", last);
-    for (at, (_, size)) in shown {
+    for (at, size) in shown {
         xml.open("Part");
         if let (Some(sum), Some(kind)) = (head.part_sums.get(at), head.sums.keys().next()) {
             xml.text(&kind.element(), sum);

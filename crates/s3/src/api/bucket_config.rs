@@ -1,17 +1,18 @@
 //! Shared helpers for parsing and storing bucket configuration.
 
 use crate::api::payload::Payload;
-use crate::api::router::S3Request;
+use crate::api::router::{S3Request, subresource_of};
 use crate::api::xml::{self, Element};
 use crate::auth::sigv4::VerifiedSignature;
 use crate::context::StoreContext;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{find_bucket, require_bucket};
 use crate::metadata::keyspace::{self as keys, BucketRecord, WriteBatch};
-use http::{Response, StatusCode};
+use http::{Method, Response, StatusCode};
 use hyper::body::Incoming;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::sync::Arc;
 use synod_http::Body;
 use synod_kv_coordination::txn::{key_exists, single_key, written_at};
 
@@ -31,6 +32,45 @@ pub async fn read_xml_body(
 ) -> S3Result<Element> {
     let payload = Payload::new(body, &call.head.headers, verified, None)?;
     xml::parse_document(&payload.read_all(MAX_DOCUMENT_BYTES).await?, root)
+}
+
+/// The body of a request that sets an object's tags, retention or legal hold. It is an extension of
+/// the request.
+#[derive(Clone)]
+pub struct PropertyDocument(S3Result<Arc<Element>>);
+
+impl PropertyDocument {
+    /// Enough for ten tags, and little enough to read for a caller who may not be authorized.
+    const BYTES_MAX: usize = 128 << 10;
+
+    fn root_name(call: &S3Request) -> Option<&'static str> {
+        let is_put = call.head.method == Method::PUT && !call.head.headers.contains_key("x-amz-copy-source");
+        match subresource_of(&call.head.method, &call.query) {
+            _ if !is_put || call.bucket.is_empty() || call.key.is_empty() => None,
+            "tagging" => Some("Tagging"),
+            "retention" => Some("Retention"),
+            "legal-hold" => Some("LegalHold"),
+            _ => None,
+        }
+    }
+
+    pub fn is_expected(call: &S3Request) -> bool {
+        PropertyDocument::root_name(call).is_some()
+    }
+
+    /// Reads the body. An error is kept, because a refusal takes precedence.
+    pub async fn read(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> PropertyDocument {
+        let read = async {
+            let payload = Payload::new(body, &call.head.headers, verified, None)?;
+            let text = payload.read_all(PropertyDocument::BYTES_MAX).await?;
+            xml::parse_document(&text, PropertyDocument::root_name(call).unwrap_or_default())
+        };
+        PropertyDocument(read.await.map(Arc::new))
+    }
+
+    pub fn root(&self) -> S3Result<&Element> {
+        self.0.as_deref().map_err(S3Error::clone)
+    }
 }
 
 /// Updates a bucket's record, retrying on conflicts.

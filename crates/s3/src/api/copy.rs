@@ -2,6 +2,8 @@
 
 use crate::access::{self, AccessRequest, BucketAccess, ImpliedAction};
 use crate::api::checksum::{self, ChecksumAlgorithm, ChecksumHasher};
+use crate::api::encryption::{self, CUSTOMER, SOURCE_CUSTOMER, Unlocked};
+use crate::replicas::cipher;
 use crate::api::etag::EtagHasher;
 use crate::api::multipart;
 use crate::api::objects::{
@@ -19,7 +21,7 @@ use crate::metadata::commit::{WriteResult, require_bucket};
 use crate::metadata::keyspace::ObjectMeta;
 use crate::metadata::versioning::{is_version_id, require_version};
 use crate::replicas::writer::{BlobWriter, WrittenBlob};
-use crate::{api::object_lock, api::tagging, replicas::reader, time};
+use crate::{api::object_lock, api::tagging, time};
 use http::{Response, StatusCode};
 use std::sync::Arc;
 use synod_http::Body;
@@ -99,18 +101,21 @@ async fn copy_range(
     source: &ObjectMeta,
     (from, to): (u64, u64),
     algorithm: Option<ChecksumAlgorithm>,
+    key: Option<&Unlocked>,
 ) -> S3Result<(Option<WrittenBlob>, BodyChecksums)> {
     if to - from > MAX_PUT_BYTES {
         let message = format!("The source exceeds {MAX_PUT_BYTES} bytes: use a multipart copy.");
         return Err(S3Error::bad_request("InvalidRequest", message));
     }
+    let source_key = encryption::unlock(call, source.encryption.as_ref(), SOURCE_CUSTOMER)?;
     let (mut md5, mut sum) = (EtagHasher::new(), algorithm.map(ChecksumHasher::new));
     let mut written = None;
     if from < to {
         let permit = call.ctx.acquire_transfer()?;
         let name = (&*call.bucket, &*call.key);
-        let mut writer = BlobWriter::begin(ctx, name, Some(to - from)).await?;
-        let mut stream = reader::read_range(&call.ctx, source.pieces.clone(), from, to, permit);
+        let mut writer = BlobWriter::begin(ctx, name, Some(to - from), key).await?;
+        let (pieces, source_key) = (source.pieces.clone(), source_key.map(|one| one.key));
+        let mut stream = cipher::read_range(&call.ctx, pieces, source_key, (from, to), permit);
         while let Some(data) = stream.next().await {
             let data = data?;
             md5.update(&data).await?;
@@ -120,16 +125,17 @@ async fn copy_range(
             writer.write(data).await?;
         }
         let done = writer.finish().await?;
-        if done.size != to - from {
+        if cipher::data_size(done.size, done.is_encrypted) != to - from {
             return Err(S3Error::internal("The source ended too early."));
         }
         written = Some(done);
     }
     let checksums = sum.into_iter().map(|sum| (sum.algorithm, sum.finish())).collect();
-    Ok((written, BodyChecksums { md5: md5.finish().await?, checksums }))
+    let md5 = md5.finish().await?;
+    Ok((written, BodyChecksums { md5: key.map_or(md5, |key| key.etag(md5)), checksums }))
 }
 
-/// Returns whether the directive header is `REPLACE` rather than `COPY_BATCH`.
+/// Returns whether the directive header is `REPLACE` rather than `COPY`.
 fn is_replace(call: &S3Request, directive: &str) -> S3Result<bool> {
     match call.header(directive).unwrap_or("COPY") {
         "COPY" => Ok(false),
@@ -149,8 +155,8 @@ pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
     let CopySource { head: source, is_target, version } = find_source(call, !own_tags).await?;
     let replace = is_replace(call, "x-amz-metadata-directive")?;
     let tags = if own_tags { tagging::from_headers(headers)? } else { source.tags.clone() };
-    if !replace && is_target {
-        let message = "The copy of an object onto itself must replace its metadata.";
+    if !replace && is_target && !encryption::is_requested(call) {
+        let message = "The copy of an object onto itself must replace its metadata or its encryption.";
         return Err(S3Error::bad_request("InvalidRequest", message));
     }
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
@@ -158,7 +164,8 @@ pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
     let (owner, acl) = access::new_object_acl(call).await?;
     let algorithm =
         call.header("x-amz-checksum-algorithm").map(ChecksumAlgorithm::parse).transpose()?;
-    let (written, sums) = copy_range(call, &call.ctx, &source, (0, source.size), algorithm).await?;
+    let key = encryption::for_new_object(call).await?;
+    let (written, sums) = copy_range(call, &call.ctx, &source, (0, source.size), algorithm, key.as_ref()).await?;
     let mut head = ObjectMeta {
         size: source.size,
         etag: hex(&sums.md5),
@@ -170,6 +177,7 @@ pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
         owner,
         owner_number: call.requester.number(),
         acl,
+        encryption: key.map(|key| key.record),
         ..ObjectMeta::default()
     };
     head.sums
@@ -189,6 +197,7 @@ pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
     }
     let mut response = xml_response(xml);
     set_version_headers(&mut response, version.as_deref(), &done);
+    encryption::set_headers(call, head.encryption.as_ref(), response.headers_mut());
     Ok(response)
 }
 
@@ -220,8 +229,9 @@ pub async fn upload_part_copy(call: &S3Request) -> S3Result<Response<Body>> {
         Some(text) => parse_source_range(text, source.size)?,
     };
     let ctx = call.ctx.for_part(multipart::upload_id(call), number);
-    let (written, sums) =
-        copy_range(call, &ctx, &source, bytes, upload.sum.map(|(algorithm, _)| algorithm)).await?;
+    let key = encryption::unlock(call, upload.encryption.as_ref(), CUSTOMER)?;
+    let algorithm = upload.sum.map(|(algorithm, _)| algorithm);
+    let (written, sums) = copy_range(call, &ctx, &source, bytes, algorithm, key.as_ref()).await?;
     let part = multipart::record_part(call, number, written, &sums).await?;
     let mut xml = XmlWriter::new("CopyPartResult");
     xml.text("LastModified", &time::iso(part.modified));
@@ -231,6 +241,7 @@ pub async fn upload_part_copy(call: &S3Request) -> S3Result<Response<Body>> {
     }
     let mut response = xml_response(xml);
     set_version_headers(&mut response, version.as_deref(), &WriteResult::default());
+    encryption::set_headers(call, upload.encryption.as_ref(), response.headers_mut());
     Ok(response)
 }
 

@@ -1,4 +1,4 @@
-//! Bucket lifecycle rules, which `expire.rs` enforces.
+//! Bucket lifecycle rules, which [`crate::repair::expiration`] enforces.
 
 use crate::api::bucket_config::{self, read_xml_body};
 use crate::api::objects::set as set_header;
@@ -10,7 +10,7 @@ use crate::auth::sigv4::VerifiedSignature;
 use crate::context::StoreContext;
 use crate::disk::blob_id::{hex, random};
 use crate::error::{S3Error, S3Result};
-use crate::metadata::keyspace::ObjectMeta;
+use crate::metadata::keyspace::{ObjectMeta, is_default};
 use crate::time::{self, DAY_MS};
 use http::{HeaderMap, Response};
 use hyper::body::Incoming;
@@ -24,6 +24,9 @@ const ID_MAX: usize = 255;
 const MAX_NEWER_NONCURRENT: u32 = 100;
 /// The name of the setting.
 pub const SETTING: &str = "lifecycle";
+/// A header that concerns only transitions, and its values. Clients expect to read it back.
+const MINIMUM_SIZE_HEADER: &str = "x-amz-transition-default-minimum-object-size";
+const MINIMUM_SIZES: [&str; 2] = ["all_storage_classes_128K", "varies_by_storage_class"];
 
 /// A rule's filter. All conditions must match.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -32,6 +35,9 @@ struct Filter {
     prefix: Option<String>,
     #[serde(default, skip_serializing_if = "Tags::is_empty")]
     tags: Tags,
+    /// The names of the tags in the order in which they were written.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    tag_order: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     larger_than: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -75,6 +81,13 @@ pub struct LifecycleRule {
     /// `DaysAfterInitiation` for aborting incomplete uploads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     uploads: Option<u32>,
+    /// Whether `ExpiredObjectDeleteMarker` was written as false, which has no effect.
+    #[serde(default, skip_serializing_if = "is_default")]
+    keeps_markers: bool,
+    /// Whether the configuration came with the second of [`MINIMUM_SIZES`]. Every rule has it, since
+    /// older nodes read the setting as a list of rules.
+    #[serde(default, skip_serializing_if = "is_default")]
+    minimum_size_varies: bool,
 }
 
 fn malformed(reason: impl Into<String>) -> S3Error {
@@ -105,14 +118,15 @@ impl Filter {
         let tags =
             tags.map(|tag| parse_tag(tag).ok_or_else(|| malformed("A Tag needs Key and Value.")));
         let tags: Vec<(String, String)> = tags.collect::<S3Result<_>>()?;
-        let count = tags.len();
+        let tag_order: Vec<String> = tags.iter().map(|(name, _)| name.clone()).collect();
         let tags = Tags::from_iter(tags);
-        if tags.len() < count {
+        if tags.len() < tag_order.len() {
             return Err(invalid("A filter names the same tag twice."));
         }
         Ok(Filter {
             prefix: element.get_untrimmed("Prefix").map(str::to_owned),
             tags,
+            tag_order,
             larger_than: bytes("ObjectSizeGreaterThan")?,
             smaller_than: bytes("ObjectSizeLessThan")?,
         })
@@ -122,7 +136,9 @@ impl Filter {
         if let Some(prefix) = &self.prefix {
             xml.text("Prefix", prefix);
         }
-        for (name, value) in &self.tags {
+        let mut tags: Vec<_> = self.tags.iter().collect();
+        tags.sort_by_key(|(name, _)| self.tag_order.iter().position(|written| written == *name));
+        for (name, value) in tags {
             xml.open("Tag").text("Key", name).text("Value", value).close();
         }
         if let Some(size) = self.larger_than {
@@ -236,14 +252,17 @@ impl LifecycleRule {
                 Some(days.ok_or_else(|| malformed("DaysAfterInitiation is required."))?)
             }
         };
-        let objects = element.child("Expiration").map(Expiration::from_xml).transpose()?;
-        let rule = LifecycleRule { id, on, filter, written, objects, old, uploads };
+        let expiration = element.child("Expiration");
+        let keeps_markers = expiration.and_then(|e| e.get("ExpiredObjectDeleteMarker")) == Some("false");
+        let expiration = expiration.filter(|e| !keeps_markers || e.children.len() > 1);
+        let objects = expiration.map(Expiration::from_xml).transpose()?;
+        let rule = LifecycleRule { id, on, filter, written, objects, old, uploads, keeps_markers, minimum_size_varies: false };
         rule.check().map(|()| rule)
     }
 
     fn check(&self) -> S3Result<()> {
         let reject = |message: &str| Err(S3Error::bad_request("InvalidRequest", message));
-        if self.objects.is_none() && self.old.is_none() && self.uploads.is_none() {
+        if self.objects.is_none() && self.old.is_none() && self.uploads.is_none() && !self.keeps_markers {
             return reject("A rule must have an action.");
         }
         let of_objects = self.filter.count() > usize::from(self.filter.prefix.is_some());
@@ -257,17 +276,19 @@ impl LifecycleRule {
 
     fn write_xml(&self, xml: &mut XmlWriter) {
         xml.open("Rule");
-        match &self.objects {
-            Some(Expiration::Days(days)) => {
-                xml.open("Expiration").value("Days", days).close();
+        if self.objects.is_some() || self.keeps_markers {
+            xml.open("Expiration");
+            if let Some(expiration) = self.objects {
+                match expiration {
+                    Expiration::Days(days) => xml.value("Days", days),
+                    Expiration::From(date) => xml.text("Date", &time::iso(date)),
+                    Expiration::LoneMarkers => xml.value("ExpiredObjectDeleteMarker", true),
+                };
             }
-            Some(Expiration::From(date)) => {
-                xml.open("Expiration").text("Date", &time::iso(*date)).close();
+            if self.keeps_markers {
+                xml.value("ExpiredObjectDeleteMarker", false);
             }
-            Some(Expiration::LoneMarkers) => {
-                xml.open("Expiration").value("ExpiredObjectDeleteMarker", true).close();
-            }
-            None => {}
+            xml.close();
         }
         xml.text("ID", &self.id);
         match self.written {
@@ -307,6 +328,8 @@ impl LifecycleRule {
             objects: None,
             old: None,
             uploads: Some(days),
+            keeps_markers: false,
+            minimum_size_varies: false,
         }
     }
 
@@ -413,13 +436,24 @@ pub async fn put(
     if count == 0 || count > RULES_MAX {
         return Err(malformed(format!("There are {count} rules, not 1 to {RULES_MAX}.")));
     }
-    let rules = rules.map(LifecycleRule::from_xml).collect::<S3Result<Vec<_>>>()?;
+    let mut rules = rules.map(LifecycleRule::from_xml).collect::<S3Result<Vec<_>>>()?;
+    let size = call.header(MINIMUM_SIZE_HEADER).unwrap_or(MINIMUM_SIZES[0]);
+    if !MINIMUM_SIZES.contains(&size) {
+        return Err(invalid(format!("{MINIMUM_SIZE_HEADER} must be one of {MINIMUM_SIZES:?}.")));
+    }
+    rules.iter_mut().for_each(|rule| rule.minimum_size_varies = size == MINIMUM_SIZES[1]);
     let ids: BTreeSet<&str> = rules.iter().map(|rule| rule.id.as_str()).collect();
     if ids.len() < count {
         return Err(invalid("Two rules have the same ID."));
     }
     bucket_config::write(call, SETTING, &rules).await?;
-    Ok(Response::new(Body::empty()))
+    Ok(with_minimum_size(Response::new(Body::empty()), &rules))
+}
+
+fn with_minimum_size(mut response: Response<Body>, rules: &[LifecycleRule]) -> Response<Body> {
+    let varies = rules.iter().any(|rule| rule.minimum_size_varies);
+    set_header(response.headers_mut(), MINIMUM_SIZE_HEADER, MINIMUM_SIZES[usize::from(varies)]);
+    response
 }
 
 /// GetBucketLifecycleConfiguration.
@@ -428,7 +462,7 @@ pub async fn get(call: &S3Request) -> S3Result<Response<Body>> {
         bucket_config::require(call, SETTING, "NoSuchLifecycleConfiguration").await?;
     let mut xml = XmlWriter::new("LifecycleConfiguration");
     rules.iter().for_each(|rule| rule.write_xml(&mut xml));
-    Ok(xml_response(xml))
+    Ok(with_minimum_size(xml_response(xml), &rules))
 }
 
 /// DeleteBucketLifecycle.

@@ -53,6 +53,26 @@ async fn lifecycle_rules_round_trip() {
     nodes.assert_responses(&[("DELETE", path, "", 204, ""), ("GET", path, "", 404, "")]).await;
 }
 
+/// Terraform's provider waits until it reads back what it has written.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn details_without_effect_read_back_as_written() {
+    let nodes = TestCluster::start().await;
+    let tags = "<Filter><And><Tag><Key>z</Key><Value>1</Value></Tag>\
+        <Tag><Key>a</Key><Value>2</Value></Tag></And></Filter>";
+    let keeps = "<ExpiredObjectDeleteMarker>false</ExpiredObjectDeleteMarker></Expiration>";
+    let rules = format!(
+        "<Rule><Expiration><Days>1</Days>{keeps}<ID>a</ID>{tags}<Status>Enabled</Status></Rule>\
+         <Rule><Expiration>{keeps}<ID>b</ID><Filter></Filter><Status>Disabled</Status></Rule>"
+    );
+    for size in MINIMUM_SIZES {
+        let header = [(MINIMUM_SIZE_HEADER, size)];
+        let (status, put, _) = nodes.request_text("PUT", "/b?lifecycle=", &header, &all(&rules)).await;
+        let (_, got, text) = nodes.request_text("GET", "/b?lifecycle=", &[], "").await;
+        assert!(status == 200 && text.contains(&rules), "{status} {text}");
+        assert!(put[MINIMUM_SIZE_HEADER] == size && got[MINIMUM_SIZE_HEADER] == size, "{got:?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn responses_include_the_expiration_header() {
     let nodes = TestCluster::start().await;

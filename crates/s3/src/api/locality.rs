@@ -66,7 +66,7 @@ pub(crate) async fn handle(call: &S3Request) -> S3Result<Response<Body>> {
 async fn object_holders(call: &S3Request) -> S3Result<ObjectHolders> {
     let found = require_version(&call.ctx, &call.bucket, &call.key, call.version()).await?;
     let mut pieces = Vec::new();
-    for (blob, bytes) in found.head.pieces {
+    for (bytes, (blob, _)) in found.head.piece_sizes().into_iter().zip(found.head.pieces) {
         let record = call.ctx.keys.get(keys::blob(blob)).await?;
         let record = record.map(|pair| keys::decode::<BlobRecord>(&pair)).transpose()?;
         let (mut nodes, data_shards) =

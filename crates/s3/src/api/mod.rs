@@ -8,6 +8,7 @@ pub(crate) mod checksum;
 pub(crate) mod copy;
 pub(crate) mod cors;
 pub(crate) mod delete_objects;
+pub(crate) mod encryption;
 pub(crate) mod etag;
 pub(crate) mod explain;
 pub(crate) mod lifecycle;

@@ -3,6 +3,7 @@
 use crate::access;
 use crate::api::bucket_config::no_content;
 use crate::api::checksum::{self, ChecksumAlgorithm, DeclaredChecksum, checksum_type};
+use crate::api::encryption::{self, CUSTOMER};
 use crate::api::list::{ListEntry, ListScan, wants_url_encoding};
 use crate::api::objects::{
     reject_unsupported, set, set_checksums, set_upload_version, store_body, stored_headers,
@@ -86,8 +87,9 @@ pub async fn create(call: &S3Request) -> S3Result<Response<Body>> {
         (tagging::from_headers(headers)?, object_lock::from_headers(headers, &bucket)?);
     let (owner, acl) = access::new_object_acl(call).await?;
     let (headers, owner_number) = (stored_headers(headers)?, call.requester.number());
+    let encryption = encryption::for_new_object(call).await?.map(|key| key.record);
     let upload =
-        UploadRecord { started, headers, sum, tags, lock: locked, owner, owner_number, acl };
+        UploadRecord { started, headers, sum, tags, lock: locked, owner, owner_number, acl, encryption };
     let id = BlobId::new(started).to_string();
     let mut change = WriteBatch::default();
     change.conditions.push(key_exists(keys::bucket(&call.bucket)));
@@ -98,6 +100,7 @@ pub async fn create(call: &S3Request) -> S3Result<Response<Body>> {
     let mut xml = XmlWriter::new("InitiateMultipartUploadResult");
     xml.text("Bucket", &call.bucket).text("Key", &call.key).text("UploadId", &id);
     let mut response = xml_response(xml);
+    encryption::set_headers(call, upload.encryption.as_ref(), response.headers_mut());
     if let Some((algorithm, full_object)) = sum {
         set(response.headers_mut(), "x-amz-checksum-algorithm", algorithm.name());
         set(response.headers_mut(), "x-amz-checksum-type", checksum_type_name(full_object));
@@ -128,7 +131,10 @@ pub async fn upload_part(
     body: Incoming,
     verified: VerifiedSignature,
 ) -> S3Result<Response<Body>> {
-    let (number, upload) = match find_upload(call).await {
+    let found = find_upload(call).await.and_then(|(number, upload)| {
+        Ok((number, encryption::unlock(call, upload.encryption.as_ref(), CUSTOMER)?, upload))
+    });
+    let (number, key, upload) = match found {
         Ok(found) => found,
         Err(error) => {
             payload::drain_rejected(call.header("expect").is_some(), body).await;
@@ -145,11 +151,12 @@ pub async fn upload_part(
         key: call.key.clone(),
         requester: call.requester.clone(),
     };
-    let (written, sums) = store_body(&labelling, payload).await?;
+    let (written, sums) = store_body(&labelling, payload, key.as_ref()).await?;
     let part = record_part(call, number, written, &sums).await?;
     let mut response = Response::new(Body::empty());
     let head = ObjectMeta { etag: part.etag, sums: part.sums, ..ObjectMeta::default() };
     set_checksums(response.headers_mut(), &head);
+    encryption::set_headers(call, upload.encryption.as_ref(), response.headers_mut());
     Ok(response)
 }
 
@@ -170,6 +177,7 @@ pub async fn record_part(
             .map(|(algorithm, sum)| (*algorithm, checksum::encode(sum)))
             .collect(),
         blob: written.as_ref().map(|written| written.blob),
+        encrypted: written.as_ref().is_some_and(|written| written.is_encrypted),
     };
     let key = keys::part(upload_id(call), number);
     for _ in 0..MAX_ATTEMPTS {
@@ -249,9 +257,9 @@ fn select_parts(
                 format!("Part {number} was not uploaded, or its ETag or checksum does not match.");
             return Err(S3Error::bad_request("InvalidPart", message));
         };
-        if part.size < MIN_PART_BYTES && parts.len() + 1 < listed.len() {
+        if part.data_size() < MIN_PART_BYTES && parts.len() + 1 < listed.len() {
             let message =
-                format!("Part {number} has {} bytes, less than {MIN_PART_BYTES}.", part.size);
+                format!("Part {number} has {} bytes, less than {MIN_PART_BYTES}.", part.data_size());
             return Err(S3Error::bad_request("EntityTooSmall", message));
         }
         parts.push(part);
@@ -276,7 +284,7 @@ fn combine_checksums(
     }
     let mut all = sums.into_iter().zip(parts);
     let (first, _) = all.next()?;
-    let sum = all.try_fold(first, |sum, (next, part)| algorithm.combine(&sum, &next, part.size))?;
+    let sum = all.try_fold(first, |sum, (next, part)| algorithm.combine(&sum, &next, part.data_size()))?;
     Some(checksum::encode(&sum))
 }
 
@@ -347,6 +355,7 @@ pub async fn complete(
         owner: upload.owner,
         owner_number: upload.owner_number,
         acl: upload.acl,
+        encryption: upload.encryption,
         upload: upload_id(call).to_owned(),
         ..meta_from_parts(&parts)
     };
@@ -377,7 +386,7 @@ pub async fn complete(
 pub fn meta_from_parts(parts: &[PartRecord]) -> ObjectMeta {
     let digests: Vec<u8> = parts.iter().flat_map(|part| unhex(&part.etag)).collect();
     ObjectMeta {
-        size: parts.iter().map(|part| part.size).sum(),
+        size: parts.iter().map(|part| part.data_size()).sum(),
         etag: format!("{}-{}", hex(&synod_s3_md5::md5(&digests)), parts.len()),
         modified: time::now(),
         pieces: parts.iter().filter_map(|part| Some((part.blob?, part.size))).collect(),
@@ -414,6 +423,7 @@ fn complete_response(call: &S3Request, head: &ObjectMeta, done: &WriteResult) ->
     }
     let mut response = xml_response(xml);
     set_upload_version(response.headers_mut(), done);
+    encryption::set_headers(call, head.encryption.as_ref(), response.headers_mut());
     response
 }
 
@@ -464,7 +474,7 @@ pub async fn list_parts(call: &S3Request) -> S3Result<Response<Body>> {
         let part: PartRecord = keys::decode(pair)?;
         let number = String::from_utf8_lossy(&pair.key[prefix.len()..]).into_owned();
         last = number.parse().unwrap_or(last);
-        xml.open("Part").value("PartNumber", last).value("Size", part.size);
+        xml.open("Part").value("PartNumber", last).value("Size", part.data_size());
         xml.text("LastModified", &time::iso(part.modified));
         xml.text("ETag", &format!("\"{}\"", part.etag));
         for (algorithm, sum) in &part.sums {

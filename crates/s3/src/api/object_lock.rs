@@ -217,12 +217,7 @@ pub async fn get_config(call: &S3Request) -> S3Result<Response<Body>> {
 }
 
 /// PutObjectRetention.
-pub async fn put_retention(
-    call: &S3Request,
-    body: Incoming,
-    verified: VerifiedSignature,
-) -> S3Result<Response<Body>> {
-    let request = read_xml_body(call, body, verified, "Retention").await?;
+pub async fn put_retention(call: &S3Request, request: &Element) -> S3Result<Response<Body>> {
     let new = match (request.get("Mode"), request.get("RetainUntilDate")) {
         (None, None) => None,
         (Some(mode), Some(until)) if RetentionMode::parse(mode).is_some() => {
@@ -272,12 +267,7 @@ pub async fn get_retention(call: &S3Request) -> S3Result<Response<Body>> {
 }
 
 /// PutObjectLegalHold.
-pub async fn put_legal_hold(
-    call: &S3Request,
-    body: Incoming,
-    verified: VerifiedSignature,
-) -> S3Result<Response<Body>> {
-    let request = read_xml_body(call, body, verified, "LegalHold").await?;
+pub async fn put_legal_hold(call: &S3Request, request: &Element) -> S3Result<Response<Body>> {
     let hold = request.get("Status").and_then(parse_hold);
     let hold =
         hold.ok_or_else(|| S3Error::bad_request("MalformedXML", "The Status is not ON or OFF."))?;

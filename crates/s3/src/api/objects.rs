@@ -2,6 +2,8 @@
 
 use crate::access;
 use crate::api::checksum;
+use crate::api::encryption::{self, CUSTOMER, Unlocked};
+use crate::replicas::cipher;
 use crate::api::payload::{BodyChecksums, Payload};
 use crate::api::preconditions::{Preconditions, parse_range};
 use crate::api::router::S3Request;
@@ -16,7 +18,7 @@ use crate::metadata::commit::{
 use crate::metadata::keyspace::{ObjectMeta, WriteBatch};
 use crate::metadata::versioning::require_version;
 use crate::replicas::writer::{BlobWriter, WrittenBlob};
-use crate::{api::lifecycle, api::object_lock, replicas::reader, time};
+use crate::{api::lifecycle, api::object_lock, time};
 use http::header::*;
 use http::{HeaderMap, Response, StatusCode};
 use hyper::body::Incoming;
@@ -33,8 +35,8 @@ const METADATA_PREFIX: &str = "x-amz-meta-";
 const STORED_HEADERS: [HeaderName; 5] =
     [CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_LANGUAGE, CONTENT_TYPE, EXPIRES];
 /// Unsupported headers that must be rejected, because clients would rely on their effect.
-const UNSUPPORTED_HEADERS: [&str; 3] =
-    ["x-amz-server-side-encryption", "x-amz-website-redirect-location", "x-amz-write-offset-bytes"];
+const UNSUPPORTED_HEADERS: [&str; 2] =
+    ["x-amz-website-redirect-location", "x-amz-write-offset-bytes"];
 
 /// Rejects unsupported features for a new object.
 pub fn reject_unsupported(headers: &HeaderMap) -> S3Result<()> {
@@ -91,6 +93,7 @@ pub fn stored_headers(headers: &HeaderMap) -> S3Result<BTreeMap<String, String>>
 pub async fn store_body(
     call: &S3Request,
     mut payload: Payload,
+    key: Option<&Unlocked>,
 ) -> S3Result<(Option<WrittenBlob>, BodyChecksums)> {
     let _permit = call.ctx.acquire_transfer()?;
     let received = async {
@@ -100,7 +103,7 @@ pub async fn store_body(
             return Err(S3Error::bad_request("EntityTooLarge", message));
         }
         let (name, size) = ((&*call.bucket, &*call.key), payload.remaining());
-        let begin = || BlobWriter::begin(&call.ctx, name, size);
+        let begin = || BlobWriter::begin(&call.ctx, name, size, key);
         // Without a known length, wait for data before creating a blob: a form's file may be empty.
         let mut writer = match payload.remaining() {
             None | Some(0) => None,
@@ -118,7 +121,8 @@ pub async fn store_body(
     match received.await {
         Ok(writer) => {
             // Verify the checksums before any file is finalized.
-            let sums = payload.finish().await?;
+            let mut sums = payload.finish().await?;
+            sums.md5 = key.map_or(sums.md5, |key| key.etag(sums.md5));
             let written = match writer {
                 Some(writer) => Some(writer.finish().await?),
                 None => None,
@@ -165,6 +169,7 @@ pub async fn put(
     let (head, done) = put_payload(call, payload, None).await?;
     let mut response = Response::new(Body::empty());
     set_checksums(response.headers_mut(), &head);
+    encryption::set_headers(call, head.encryption.as_ref(), response.headers_mut());
     set_upload_version(response.headers_mut(), &done);
     // The write succeeded, even if the expiration header cannot be computed.
     drop(lifecycle::set_expiration_header(call, &head, response.headers_mut()).await);
@@ -190,18 +195,20 @@ pub async fn put_payload(
             (stored_headers(headers)?, object_lock::from_headers(headers, &bucket)?);
         let (owner, acl) = access::new_object_acl(call).await?;
         let owner_number = call.requester.number();
-        Ok(ObjectMeta { headers, tags, lock, owner, owner_number, acl, ..ObjectMeta::default() })
+        let known = ObjectMeta { headers, tags, lock, owner, owner_number, acl, ..ObjectMeta::default() };
+        Ok((known, encryption::for_new_object(call).await?))
     };
-    let known = match validate.await {
+    let (known, key) = match validate.await {
         Ok(known) => known,
         Err(error) => {
             payload.drain().await;
             return Err(error);
         }
     };
-    let (written, sums) = store_body(call, payload).await?;
+    let (written, sums) = store_body(call, payload, key.as_ref()).await?;
     let head = ObjectMeta {
-        size: written.as_ref().map_or(0, |written| written.size),
+        size: written.as_ref().map_or(0, |written| cipher::data_size(written.size, key.is_some())),
+        encryption: key.map(|key| key.record),
         etag: hex(&sums.md5),
         modified: time::now(),
         sums: sums
@@ -259,13 +266,14 @@ fn requested_range(call: &S3Request, head: &ObjectMeta) -> S3Result<Option<(u64,
         if head.pieces.is_empty() && number == Some(1) {
             return Ok(None);
         }
-        let part = number.and_then(|number| head.pieces.get(number - 1).map(|part| (number, part)));
-        let Some((number, (_, size))) = part else {
+        let sizes = head.piece_sizes();
+        let part = number.and_then(|number| sizes.get(number - 1).map(|size| (number, size)));
+        let Some((number, size)) = part else {
             let message = format!("The object has {} parts.", head.pieces.len());
             let status = StatusCode::RANGE_NOT_SATISFIABLE;
             return Err(S3Error::new(status, "InvalidPartNumber", message));
         };
-        let from = head.pieces[..number - 1].iter().map(|(_, size)| size).sum();
+        let from: u64 = sizes[..number - 1].iter().sum();
         return Ok(Some((from, from + size)));
     }
     // If `If-Range` does not match, return the whole object.
@@ -280,8 +288,10 @@ fn requested_range(call: &S3Request, head: &ObjectMeta) -> S3Result<Option<(u64,
 pub async fn get(call: &S3Request, with_body: bool) -> S3Result<Response<Body>> {
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
     let head = require_version(&call.ctx, &call.bucket, &call.key, call.version()).await?.head;
+    let key = encryption::unlock(call, head.encryption.as_ref(), CUSTOMER)?;
     let mut response = Response::new(Body::empty());
     let headers = response.headers_mut();
+    encryption::set_headers(call, head.encryption.as_ref(), headers);
     if bucket.versions.is_some() {
         set(headers, "x-amz-version-id", head.version());
     }
@@ -333,7 +343,8 @@ pub async fn get(call: &S3Request, with_body: bool) -> S3Result<Response<Body>> 
     }
     if with_body && from < to {
         let permit = call.ctx.acquire_transfer()?;
-        let mut pieces = reader::read_range(&call.ctx, head.pieces, from, to, permit);
+        let key = key.map(|unlocked| unlocked.key);
+        let mut pieces = cipher::read_range(&call.ctx, head.pieces, key, (from, to), permit);
         // If the first read fails, return an error response instead of aborting the connection.
         pieces.prefetch().await?;
         *response.body_mut() = Body::stream(pieces);

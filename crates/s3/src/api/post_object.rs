@@ -3,6 +3,8 @@
 //! **Invariant**: buffering is independent of the file's size.
 
 use crate::access;
+use crate::api::encryption;
+use crate::auth::signing::Signing;
 use crate::api::objects::{MAX_PUT_BYTES, put_payload, set_checksums, set_upload_version};
 use crate::api::payload::{self, Payload};
 use crate::api::query::{Query, encode, encode_path};
@@ -289,6 +291,9 @@ pub async fn post(
         head.headers.extend(sent.get(&name).cloned().map(|value| (name, value)));
     }
     head.method = Method::PUT;
+    if requester != Requester::Anonymous {
+        head.extensions.insert(Signing::of_form(&fields));
+    }
     let call = S3Request { ctx, head, query: Query::default(), bucket, key, requester };
     let location = format!("{}/{}/{}", call.origin(), call.bucket, encode_path(&call.key));
     let call = match access::authorize(call).await {
@@ -303,6 +308,7 @@ pub async fn post(
     let mut response = success_response(&call, &fields, &object.etag, &location);
     set_checksums(response.headers_mut(), &object);
     set_upload_version(response.headers_mut(), &done);
+    encryption::set_headers(&call, object.encryption.as_ref(), response.headers_mut());
     if let (false, Ok(location)) = (response.headers().contains_key(LOCATION), location.parse()) {
         response.headers_mut().insert(LOCATION, location);
     }

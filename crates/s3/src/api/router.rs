@@ -1,6 +1,8 @@
 //! Routes, authenticates and authorizes S3 requests.
 
-use crate::api::payload;
+use crate::api::bucket_config::PropertyDocument;
+use crate::api::{encryption, payload};
+use crate::auth::signing::Signing;
 use crate::api::query::{Query, decode};
 use crate::api::xml::XmlWriter;
 use crate::auth::identity::Requester;
@@ -195,7 +197,14 @@ async fn dispatch(ctx: Arc<StoreContext>, request: Request) -> S3Result<Response
         return post_object::post(ctx, head, body).await;
     }
     let waits = head.headers.contains_key(EXPECT);
-    let (call, checked) = match authenticate(ctx, head).await {
+    let admitted = match authenticate(ctx, head).await {
+        Ok((call, checked)) if PropertyDocument::is_expected(&call) => {
+            return route_property(call, body, checked).await;
+        }
+        Ok((call, checked)) => access::authorize(call).await.map(|call| (call, checked)),
+        Err(refused) => Err(refused),
+    };
+    let (call, checked) = match admitted {
         Ok(admitted) => admitted,
         Err(refused) => {
             payload::drain_rejected(waits, body).await;
@@ -209,6 +218,25 @@ async fn dispatch(ctx: Arc<StoreContext>, request: Request) -> S3Result<Response
         (false, true) => route_bucket(&call, subresource, body, checked).await,
         (false, false) if is_copy => route_copy(&call, subresource, body).await,
         (false, false) => route_object(&call, subresource, body, checked).await,
+    }
+}
+
+/// Handles the requests whose body is read before they are authorized, because policies can have
+/// conditions on it.
+async fn route_property(
+    mut call: S3Request,
+    body: Incoming,
+    checked: VerifiedSignature,
+) -> S3Result<Response<Body>> {
+    let document = PropertyDocument::read(&call, body, checked).await;
+    call.head.extensions.insert(document.clone());
+    let call = access::authorize(call).await?;
+    let subresource = subresource_of(&call.head.method, &call.query);
+    match (call.head.method.as_str(), subresource) {
+        ("PUT", "tagging") => tagging::put(&call, document.root()?).await,
+        ("PUT", "retention") => object_lock::put_retention(&call, document.root()?).await,
+        ("PUT", "legal-hold") => object_lock::put_legal_hold(&call, document.root()?).await,
+        _ => Err(S3Error::internal("The request sets no property of an object.")),
     }
 }
 
@@ -253,6 +281,9 @@ async fn route_bucket(
         ("GET", "lifecycle") => lifecycle::get(call).await,
         ("PUT", "lifecycle") => lifecycle::put(call, body, checked).await,
         ("DELETE", "lifecycle") => lifecycle::delete(call).await,
+        ("GET", "encryption") => encryption::get(call).await,
+        ("PUT", "encryption") => encryption::put(call, body, checked).await,
+        ("DELETE", "encryption") => encryption::delete(call).await,
         ("GET", "cors") => cors::get(call).await,
         ("PUT", "cors") => cors::put(call, body, checked).await,
         ("DELETE", "cors") => cors::delete(call).await,
@@ -307,12 +338,9 @@ async fn route_object(
         ("POST", "uploadId") => multipart::complete(call, body, checked).await,
         ("DELETE", "uploadId") => multipart::abort(call).await,
         ("GET", "tagging") => tagging::get(call).await,
-        ("PUT", "tagging") => tagging::put(call, body, checked).await,
         ("DELETE", "tagging") => tagging::delete(call).await,
         ("GET", "retention") => object_lock::get_retention(call).await,
-        ("PUT", "retention") => object_lock::put_retention(call, body, checked).await,
         ("GET", "legal-hold") => object_lock::get_legal_hold(call).await,
-        ("PUT", "legal-hold") => object_lock::put_legal_hold(call, body, checked).await,
         ("GET", "acl") => access::get_acl(call).await,
         ("PUT", "acl") => access::put_acl(call, body, checked).await,
         _ => unsupported(call, "an object", subresource, body).await,
@@ -332,7 +360,7 @@ async fn unsupported(
     Err(S3Error::not_implemented(&format!("the operation {method} on {what}{subresource}")))
 }
 
-/// Parses, authenticates and authorizes a request.
+/// Parses and authenticates a request.
 async fn authenticate(
     ctx: Arc<StoreContext>,
     mut head: Parts,
@@ -347,7 +375,10 @@ async fn authenticate(
         let access_key = sigv4::claimed_key(&head, &query);
         audit::record_access_key(&head, access_key.as_deref());
         let (access, requester) = ctx.resolve_signer(access_key.as_deref()).await?;
-        (requester, sigv4::verify_request(&head, &query, &access, time::now() / 1_000)?)
+        let checked = sigv4::verify_request(&head, &query, &access, time::now() / 1_000)?;
+        let signing = Signing::of_request(&head, &query);
+        head.extensions.insert(signing);
+        (requester, checked)
     } else {
         (Requester::Anonymous, sigv4::unsigned(&head)?)
     };
@@ -356,7 +387,7 @@ async fn authenticate(
         let message = format!("Invalid versionId {id}.");
         return Err(S3Error::bad_request("InvalidArgument", message));
     }
-    Ok((access::authorize(S3Request { ctx, head, query, bucket, key, requester }).await?, checked))
+    Ok((S3Request { ctx, head, query, bucket, key, requester }, checked))
 }
 
 /// Splits a path into bucket and key, either of which may be empty.

@@ -126,13 +126,13 @@ async fn replace_tags(
 }
 
 /// PutObjectTagging.
-pub async fn put(
-    call: &S3Request,
-    body: Incoming,
-    verified: VerifiedSignature,
-) -> S3Result<Response<Body>> {
-    let tags = from_xml(&read_xml_body(call, body, verified, "Tagging").await?, MAX_OBJECT_TAGS)?;
-    replace_tags(call, tags, StatusCode::OK).await
+pub async fn put(call: &S3Request, request: &Element) -> S3Result<Response<Body>> {
+    replace_tags(call, of_object(request)?, StatusCode::OK).await
+}
+
+/// Parses the body of PutObjectTagging.
+pub fn of_object(request: &Element) -> S3Result<Tags> {
+    from_xml(request, MAX_OBJECT_TAGS)
 }
 
 /// DeleteObjectTagging.

@@ -9,8 +9,7 @@ use http::{Response, StatusCode};
 use synod_http::Body;
 
 /// Subresources that return an error when unset, with the error code.
-const NOT_FOUND_CODES: [(&str, &str); 3] = [
-    ("encryption", "ServerSideEncryptionConfigurationNotFoundError"),
+const NOT_FOUND_CODES: [(&str, &str); 2] = [
     ("replication", "ReplicationConfigurationNotFoundError"),
     ("website", "NoSuchWebsiteConfiguration"),
 ];
@@ -69,7 +68,7 @@ mod tests {
             ("DELETE", "/b?policy=", "", 204, ""),
             ("PUT", "/b?website=", "{}", 501, "NotImplemented"),
             ("GET", "/b/x?torrent=", "", 501, "NotImplemented"),
-            ("PUT", "/b?encryption=", "", 501, "NotImplemented"),
+            ("PUT", "/b?replication=", "", 501, "NotImplemented"),
             // Ignoring these unknown parameters would overwrite or delete the object.
             ("PUT", "/b/x?annotation=&annotationName=a", "note", 501, "NotImplemented"),
             ("DELETE", "/b/x?of-next-year=", "", 501, "NotImplemented"),

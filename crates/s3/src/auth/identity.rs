@@ -282,6 +282,18 @@ impl Keyspace for AuthorizedKeyspace {
         self.ctx.keys.get(key)
     }
 
+    fn enable_encryption(&self) -> KeyspaceFuture<'_, ()> {
+        self.ctx.keys.enable_encryption()
+    }
+
+    fn seal_key(&self, key: &[u8]) -> Result<Vec<u8>, KeyspaceError> {
+        self.ctx.keys.seal_key(key)
+    }
+
+    fn open_key(&self, sealed: &[u8]) -> Result<Vec<u8>, KeyspaceError> {
+        self.ctx.keys.open_key(sealed)
+    }
+
     fn snapshot(&self) -> Box<dyn Snapshot> {
         self.ctx.keys.snapshot()
     }

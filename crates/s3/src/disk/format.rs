@@ -9,6 +9,7 @@
 //! Integers are little-endian. **Invariants**: frame and footer checksums cover the blob ID and the
 //! position, so a misplaced frame is detected; a file without a footer is incomplete.
 
+use crate::api::encryption::Encryption;
 use crate::disk::blob_id::BlobId;
 use crate::disk::frame_pool::FrameBuffer;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -44,6 +45,9 @@ pub struct BlobLabel {
     /// The ID of the multipart upload that the blob was written for, and its part number there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upload: Option<(String, u32)>,
+    /// How the data is encrypted, if it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<Encryption>,
 }
 
 impl BlobLabel {
@@ -56,6 +60,7 @@ impl BlobLabel {
             part: None,
             size: None,
             upload: None,
+            encryption: None,
         }
     }
 }

@@ -18,6 +18,8 @@
 //! | `trash/TIME-ID` | blobs of deleted objects |
 //! | `trash/hold-ID` | a running backup, for which the trash is kept |
 
+use crate::api::encryption::Encryption;
+use crate::replicas::cipher::data_size;
 use crate::access::{Grant, Owner};
 use crate::api::checksum::ChecksumAlgorithm;
 use crate::disk::blob_id::BlobId;
@@ -113,6 +115,13 @@ pub trait Keyspace: Send + Sync + 'static {
     fn users(&self) -> Arc<AuthStore>;
     /// Returns whether the node is a cluster member, according to local state.
     fn is_member(&self, node: &str) -> bool;
+    /// Fails until all members are known to support encrypted objects. An older node would serve their
+    /// ciphertext, and drop their keys when it changes their tags.
+    fn enable_encryption(&self) -> KeyspaceFuture<'_, ()>;
+    /// Seals an object's key, if the cluster's secrets are sealed. Call it after a barrier.
+    fn seal_key(&self, key: &[u8]) -> Result<Vec<u8>, KeyspaceError>;
+    /// Reverses [`Keyspace::seal_key`].
+    fn open_key(&self, sealed: &[u8]) -> Result<Vec<u8>, KeyspaceError>;
 }
 
 /// A point-in-time view of the keyspace.
@@ -364,7 +373,7 @@ pub struct ObjectMeta {
     /// Checksums in Base64.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sums: BTreeMap<ChecksumAlgorithm, String>,
-    /// The blobs that hold the data, in order, with their lengths.
+    /// The blobs that hold the data, in order, with their stored lengths.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pieces: Vec<(BlobId, u64)>,
     /// The checksums of the pieces, if the client sent any.
@@ -399,6 +408,16 @@ pub struct ObjectMeta {
     /// The ACL. `None` gives the owner full control.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acl: Option<Vec<Grant>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<Encryption>,
+}
+
+impl ObjectMeta {
+    /// Returns the length of the data in each piece.
+    pub fn piece_sizes(&self) -> Vec<u64> {
+        let is_encrypted = self.encryption.is_some();
+        self.pieces.iter().map(|(_, stored)| data_size(*stored, is_encrypted)).collect()
+    }
 }
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -424,10 +443,13 @@ pub struct UploadRecord {
     pub owner_number: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acl: Option<Vec<Grant>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<Encryption>,
 }
 
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct PartRecord {
+    /// The stored length of the blob.
     pub size: u64,
     pub etag: String,
     pub modified: u64,
@@ -435,6 +457,15 @@ pub struct PartRecord {
     pub sums: BTreeMap<ChecksumAlgorithm, String>,
     /// `None` for an empty part.
     pub blob: Option<BlobId>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub encrypted: bool,
+}
+
+impl PartRecord {
+    /// Returns the length of the part's data.
+    pub fn data_size(&self) -> u64 {
+        data_size(self.size, self.encrypted)
+    }
 }
 
 #[derive(Clone, Serialize, Deserialize, Debug)]

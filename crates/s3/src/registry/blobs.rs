@@ -98,7 +98,7 @@ pub async fn write(
 ) -> S3Result<()> {
     let size = bytes.len() as u64;
     let etag = hex(&synod_s3_md5::md5(&bytes));
-    let mut writer = BlobWriter::begin(ctx, (BUCKET, key), Some(size)).await?;
+    let mut writer = BlobWriter::begin(ctx, (BUCKET, key), Some(size), None).await?;
     writer.write(bytes).await?;
     let written = writer.finish().await?;
     let head = ObjectMeta {

@@ -100,7 +100,7 @@ impl BlobPush {
         let payload =
             Payload::with_limit(body, headers, MAX_PUT_BYTES, Some(ChecksumAlgorithm::Sha256));
         self.call.ctx = self.call.ctx.for_part(&self.id, number);
-        let (written, sums) = store_body(&self.call, payload).await?;
+        let (written, sums) = store_body(&self.call, payload, None).await?;
         if written.is_some() {
             self.uploaded.insert(number, record_part(&self.call, number, written, &sums).await?);
         }
@@ -163,6 +163,7 @@ pub async fn begin(call: S3Request, name: &str, body: Incoming) -> S3Result<Resp
         owner: None,
         owner_number: 0,
         acl: None,
+        encryption: None,
     };
     let mut change = WriteBatch::default();
     change.conditions.push(key_exists(keys::bucket(BUCKET)));

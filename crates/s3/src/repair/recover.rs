@@ -8,6 +8,7 @@ use crate::api::multipart::PARTS_MAX;
 use crate::api::preconditions::Preconditions;
 use crate::context::StoreContext;
 use crate::disk::blob_id::{BlobId, hex};
+use crate::disk::format::BlobLabel;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{ObjectWrite, commit_write, find_object};
 use crate::metadata::keyspace::{self as keys, BlobRecord, BucketRecord, ObjectMeta, WriteBatch};
@@ -57,12 +58,12 @@ pub fn record_from_files(files: &[FileReport]) -> Option<BlobRecord> {
     (found >= data).then_some(BlobRecord { size, nodes, data, object: None })
 }
 
-/// Queries all nodes for a quarantined blob. Returns its record, bucket and key.
+/// Queries all nodes for a quarantined blob. Returns its record and label.
 async fn locate(
     ctx: &StoreContext,
     nodes: &[String],
     blob: BlobId,
-) -> S3Result<(BlobRecord, (String, String))> {
+) -> S3Result<(BlobRecord, BlobLabel)> {
     let (mut files, mut silent) = (Vec::new(), String::new());
     for node in nodes {
         // Unlike background work, an operator's request also tries nodes that failed recently.
@@ -80,8 +81,7 @@ async fn locate(
     if ctx.blob_record(blob).await?.is_some() || !files.iter().any(|file| file.settled) {
         return Err(conflict(format!("The blob {blob} is not quarantined.{silent}")));
     }
-    let name = first_label(&files).map(|label| (label.bucket.clone(), label.key.clone()));
-    let found = record_from_files(&files).zip(name);
+    let found = record_from_files(&files).zip(first_label(&files).cloned());
     found.ok_or_else(|| {
         conflict(format!("Too few intact files of the blob {blob} were found.{silent}"))
     })
@@ -101,7 +101,12 @@ pub async fn recover(
         return Err(invalid(format!("An object has at most {PARTS_MAX} parts.")));
     }
     for blob in blobs.iter().copied() {
-        let (record, own) = locate(ctx, &nodes, blob).await?;
+        let (record, label) = locate(ctx, &nodes, blob).await?;
+        if label.encryption.as_ref().is_some_and(|encryption| encryption.lacks_key()) {
+            let reason = "is encrypted with a key that was only in its record";
+            return Err(conflict(format!("The blob {blob} {reason}: restore a newer backup.")));
+        }
+        let own = (label.bucket, label.key, label.encryption);
         head.size += record.size;
         head.pieces.push((blob, record.size));
         if *name.get_or_insert_with(|| own.clone()) != own || records.insert(blob, record).is_some()
@@ -109,11 +114,13 @@ pub async fn recover(
             return Err(invalid("The blobs must be distinct and belong to one key.".into()));
         }
     }
-    let (origin, key) = name.ok_or_else(|| invalid("Name at least one blob.".into()))?;
+    let (origin, key, encryption) = name.ok_or_else(|| invalid("Name at least one blob.".into()))?;
     let bucket = into.clone().unwrap_or_else(|| origin.clone());
     let content = verify(ctx, &head, &records, origin == registry::BUCKET).await?;
     let (key, kind) = content.identify(&origin, key);
     head.etag = content.etag;
+    head.encryption = encryption;
+    head.size = head.piece_sizes().iter().sum();
     head.modified = time::now();
     head.headers.extend(kind.map(|kind| (CONTENT_TYPE.to_string(), kind.to_owned())));
 

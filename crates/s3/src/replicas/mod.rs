@@ -1,5 +1,6 @@
 //! Reads and writes replicas and erasure shards across nodes.
 
+pub(crate) mod cipher;
 pub(crate) mod connector;
 pub(crate) mod erasure;
 pub(crate) mod frame_source;

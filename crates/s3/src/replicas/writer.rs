@@ -5,6 +5,8 @@
 //! - Buffering is independent of blob size: the slowest holder sets the pace, and a stalled holder
 //!   is dropped and repaired later.
 
+use crate::api::encryption::Unlocked;
+use crate::replicas::cipher::{Encryptor, stored_size};
 use crate::body::StreamBody;
 use crate::context::StoreContext;
 use crate::disk::blob_id::BlobId;
@@ -36,6 +38,7 @@ const STRAGGLER_WAIT: Duration = Duration::from_millis(50);
 pub struct BlobWriter {
     ctx: Arc<StoreContext>,
     blob: BlobId,
+    encryptor: Option<Encryptor>,
     encoder: StripeEncoder,
     scheme: Redundancy,
     nodes: Vec<String>,
@@ -48,7 +51,9 @@ pub struct BlobWriter {
 /// A durable blob that no object references yet.
 pub struct WrittenBlob {
     pub blob: BlobId,
+    /// The stored length.
     pub size: u64,
+    pub is_encrypted: bool,
     data_shards: usize,
     nodes: Vec<String>,
     missing: Vec<String>,
@@ -95,8 +100,11 @@ impl BlobWriter {
         ctx: &Arc<StoreContext>,
         (bucket, key): (&str, &str),
         size: Option<u64>,
+        encryption: Option<&Unlocked>,
     ) -> S3Result<BlobWriter> {
         let blob = BlobId::new(time::now());
+        let encryptor = encryption.map(|one| Encryptor::new(&one.key, blob)).transpose()?;
+        let size = if encryptor.is_some() { size.map(stored_size) } else { size };
         let all: Vec<String> = ctx.peers.nodes().await?.into_iter().map(|(name, _)| name).collect();
         let candidates = ctx.peers.candidates(&all);
         let scheme = Redundancy::select(ctx.erasure_code, all.len(), size);
@@ -130,9 +138,9 @@ impl BlobWriter {
         }
         let encoder = StripeEncoder::new(blob, scheme).map_err(S3Error::internal)?;
         let (ctx, failed) = (ctx.clone(), Vec::new());
-        let mut writer = BlobWriter { ctx, blob, encoder, scheme, nodes, active, tasks, failed };
+        let mut writer = BlobWriter { ctx, blob, encryptor, encoder, scheme, nodes, active, tasks, failed };
         let label =
-            BlobLabel { upload: writer.ctx.upload.clone(), ..BlobLabel::new(blob, bucket, key) };
+            BlobLabel { upload: writer.ctx.upload.clone(), encryption: encryption.map(|one| one.record.for_label()), ..BlobLabel::new(blob, bucket, key) };
         let of_part = |shard| BlobLabel {
             part: Some([shard, scheme.data, scheme.parity]),
             size,
@@ -150,6 +158,17 @@ impl BlobWriter {
 
     /// Appends data.
     pub async fn write(&mut self, mut data: Bytes) -> S3Result<()> {
+        while !data.is_empty() {
+            let stored = match &mut self.encryptor {
+                Some(encryptor) => encryptor.feed(&mut data)?,
+                None => std::mem::take(&mut data),
+            };
+            self.store(stored).await?;
+        }
+        Ok(())
+    }
+
+    async fn store(&mut self, mut data: Bytes) -> S3Result<()> {
         while !data.is_empty() {
             let pieces = self.encoder.feed(&mut data).map_err(S3Error::internal)?;
             self.send(pieces).await?;
@@ -198,6 +217,9 @@ impl BlobWriter {
 
     /// Waits until the write quorum is durable.
     pub async fn finish(mut self) -> S3Result<WrittenBlob> {
+        if let Some(last) = self.encryptor.as_mut().map(Encryptor::flush).transpose()? {
+            self.store(last).await?;
+        }
         let quorum = self.scheme.write_quorum();
         let none = StripeEncoder::new(self.blob, self.scheme).map_err(S3Error::internal)?;
         let striper = std::mem::replace(&mut self.encoder, none);
@@ -226,6 +248,7 @@ impl BlobWriter {
         Ok(WrittenBlob {
             blob: self.blob,
             size,
+            is_encrypted: self.encryptor.is_some(),
             data_shards: self.scheme.data,
             nodes: self.nodes,
             missing,

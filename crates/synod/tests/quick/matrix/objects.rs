@@ -81,6 +81,7 @@ fn every_s3_operation_follows_roles() {
     let groups = [
         (operations("route_copy", "/team/copy"), &copy[..]),
         (operations("route_object", "/team/object"), &copy[..0]),
+        (operations("route_property", "/team/object"), &copy[..0]),
         (operations("route_bucket", "/team"), &copy[..0]),
     ];
     for path in ["/team", "/team/object"] {
