@@ -80,6 +80,8 @@ const KAZOO: [&str; 6] = [
 /// The last Kafka release that uses ZooKeeper, and its tools, from Maven.
 const KAFKA: [&str; 2] =
     ["org.apache.kafka:kafka_2.13:3.9.1", "org.apache.kafka:kafka-tools:3.9.1"];
+/// Solr, with the embedded Jetty that starts its nodes.
+const SOLR: [&str; 1] = ["org.apache.solr:solr-test-framework:9.10.1"];
 /// HBase's servers and its client.
 const HBASE: [&str; 1] = ["org.apache.hbase:hbase-server:2.6.4-hadoop3"];
 /// The reference ZooKeeper for comparing responses, with its server dependencies.
@@ -166,6 +168,7 @@ pub fn fetch(root: &Path) -> Result<PathBuf, String> {
     python(&dir, "kazoo", &KAZOO)?;
     maven(&dir, "kafka", &KAFKA)?;
     maven(&dir, "hbase", &HBASE)?;
+    maven(&dir, "solr", &SOLR)?;
     reference_zookeeper(root)?;
     batch_tools(root)?;
     for (name, version) in DEBIAN {

@@ -103,6 +103,21 @@ fn hbase_survives_rolling_node_crashes() {
     works_under_kills(&mut cluster, &mut java);
 }
 
+#[test]
+fn solr_cloud_runs_and_its_status_page_is_green() {
+    let (cluster, at) = start();
+    let jars = peers().join("solr/lib");
+    require_peer(&jars);
+    let mut java = Command::new(require_program("java", "apt-get install default-jdk-headless"));
+    java.args(["-Xmx600m", "-XX:TieredStopAtLevel=1", "-cp", &format!("{}/*", jars.display())]);
+    let done = java.arg(common("SolrCloud.java")).arg(at).arg(cluster.dir().join("solr")).output();
+    let done = done.expect("java runs");
+    let printed = text(&done.stdout);
+    for part in [r#""numFound":4"#, r#""status":"green""#, r#""mode":"ensemble""#] {
+        assert!(printed.contains(part), "no {part} in {printed}{}", text(&done.stderr));
+    }
+}
+
 /// ZooKeeper's superuser digest for `super` with the password `test`.
 const SUPER_TEST: &str = "super:D/InIHSb7yEEbrWz8b9l71RjZJU=";
 
