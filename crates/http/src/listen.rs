@@ -376,8 +376,13 @@ async fn serve_connection(
     let certificate = peer
         .serial()
         .map(|serial| Arc::new(ClientCertificate::new(peer.name.clone(), &serial, peer.issued_ms)));
-    let caller =
-        Caller { address, certificate, encrypted: tls.is_some(), tls_version, identity: Principal::Anonymous };
+    let caller = Caller {
+        address,
+        certificate,
+        encrypted: tls.is_some(),
+        tls_version,
+        identity: Principal::Anonymous,
+    };
     let service = service_fn(move |request| {
         let (router, caller) = (router.clone(), caller.clone());
         async move { Ok::<_, Infallible>(router.dispatch(serves, request, caller).await) }

@@ -4,10 +4,10 @@ use super::condition::{COPY_SOURCE, OBJECT_TAG, REQUEST_TAG, REQUEST_TAG_KEYS};
 use crate::api::bucket_config::PropertyDocument;
 use crate::api::object_lock::{LEGAL_HOLD_HEADER, MODE_HEADER, RETAIN_UNTIL_HEADER};
 use crate::api::router::{S3Request, subresource_of};
-use crate::api::xml::Element;
-use crate::auth::signing::Signing;
 use crate::api::tagging::{self, Tags};
+use crate::api::xml::Element;
 use crate::auth::identity::Requester;
+use crate::auth::signing::Signing;
 use crate::{api::copy, time};
 use synod_http::Caller;
 
@@ -62,7 +62,8 @@ impl ConditionKeys<'_> {
             "s3:if-match" => header("if-match"),
             "s3:if-none-match" => header("if-none-match"),
             "s3:objectcreationoperation" => {
-                let operation = (call.head.method.as_str(), subresource_of(&call.head.method, &call.query));
+                let operation =
+                    (call.head.method.as_str(), subresource_of(&call.head.method, &call.query));
                 Some(matches!(operation, ("PUT", "") | ("POST", "uploadId")).to_string())
             }
             "s3:object-lock-mode" => lock("Mode", MODE_HEADER),

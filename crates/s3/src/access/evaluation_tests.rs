@@ -304,7 +304,15 @@ async fn conditions_see_the_signature() {
     let nodes = TestCluster::start().await;
     nodes.put("/b/x", b"data").await;
     let host = nodes.serving[0].addresses[0].to_string();
-    let old = presign(&nodes.access, &http::Method::GET, &host, "/b/x", &[], time::now() / 1_000 - 300, 600);
+    let old = presign(
+        &nodes.access,
+        &http::Method::GET,
+        &host,
+        "/b/x",
+        &[],
+        time::now() / 1_000 - 300,
+        600,
+    );
     let old = &old[old.find("/b/x").expect("a path")..];
     for (condition, by_header, by_url) in [
         (json!({"NumericGreaterThan": {"s3:signatureAge": 200_000}}), 200, 403),
@@ -329,14 +337,26 @@ async fn conditions_see_properties_in_headers_and_in_documents() {
     deny_if(&nodes, &["s3:PutObjectRetention"], too_long).await;
     for (days, status) in [(11, 403), (9, 200)] {
         let until = time::iso(time::now() + days * time::DAY_MS);
-        let body = format!("<Retention><Mode>GOVERNANCE</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>");
+        let body = format!(
+            "<Retention><Mode>GOVERNANCE</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>"
+        );
         nodes.assert_responses(&[("PUT", "/b/x?retention=", &body, status, "")]).await;
-        let headers = [("x-amz-object-lock-mode", "GOVERNANCE"), ("x-amz-object-lock-retain-until-date", &until)];
+        let headers = [
+            ("x-amz-object-lock-mode", "GOVERNANCE"),
+            ("x-amz-object-lock-retain-until-date", &until),
+        ];
         assert_eq!(nodes.request_text("PUT", "/b/y", &headers, "data").await.0, status);
     }
-    deny_if(&nodes, &["s3:PutObjectTagging"], json!({"StringEquals": {"s3:RequestObjectTag/a": "no"}})).await;
+    deny_if(
+        &nodes,
+        &["s3:PutObjectTagging"],
+        json!({"StringEquals": {"s3:RequestObjectTag/a": "no"}}),
+    )
+    .await;
     for (value, status) in [("no", 403), ("yes", 200)] {
-        let body = format!("<Tagging><TagSet><Tag><Key>a</Key><Value>{value}</Value></Tag></TagSet></Tagging>");
+        let body = format!(
+            "<Tagging><TagSet><Tag><Key>a</Key><Value>{value}</Value></Tag></TagSet></Tagging>"
+        );
         let decoy = [("x-amz-tagging", "a=other")];
         assert_eq!(nodes.request_text("PUT", "/b/x?tagging=", &decoy, &body).await.0, status);
     }

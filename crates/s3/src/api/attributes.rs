@@ -1,7 +1,7 @@
 //! GetObjectAttributes: the metadata of an object and its multipart parts.
 
-use crate::api::encryption::{self, CUSTOMER};
 use crate::api::checksum::checksum_type;
+use crate::api::encryption::{self, CUSTOMER};
 use crate::api::objects::set;
 use crate::api::router::{S3Request, xml_response};
 use crate::api::xml::XmlWriter;

@@ -44,7 +44,8 @@ impl PropertyDocument {
     const BYTES_MAX: usize = 128 << 10;
 
     fn root_name(call: &S3Request) -> Option<&'static str> {
-        let is_put = call.head.method == Method::PUT && !call.head.headers.contains_key("x-amz-copy-source");
+        let is_put =
+            call.head.method == Method::PUT && !call.head.headers.contains_key("x-amz-copy-source");
         match subresource_of(&call.head.method, &call.query) {
             _ if !is_put || call.bucket.is_empty() || call.key.is_empty() => None,
             "tagging" => Some("Tagging"),
@@ -59,7 +60,11 @@ impl PropertyDocument {
     }
 
     /// Reads the body. An error is kept, because a refusal takes precedence.
-    pub async fn read(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> PropertyDocument {
+    pub async fn read(
+        call: &S3Request,
+        body: Incoming,
+        verified: VerifiedSignature,
+    ) -> PropertyDocument {
         let read = async {
             let payload = Payload::new(body, &call.head.headers, verified, None)?;
             let text = payload.read_all(PropertyDocument::BYTES_MAX).await?;

@@ -3,7 +3,6 @@
 use crate::access::{self, AccessRequest, BucketAccess, ImpliedAction};
 use crate::api::checksum::{self, ChecksumAlgorithm, ChecksumHasher};
 use crate::api::encryption::{self, CUSTOMER, SOURCE_CUSTOMER, Unlocked};
-use crate::replicas::cipher;
 use crate::api::etag::EtagHasher;
 use crate::api::multipart;
 use crate::api::objects::{
@@ -20,6 +19,7 @@ use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{WriteResult, require_bucket};
 use crate::metadata::keyspace::ObjectMeta;
 use crate::metadata::versioning::{is_version_id, require_version};
+use crate::replicas::cipher;
 use crate::replicas::writer::{BlobWriter, WrittenBlob};
 use crate::{api::object_lock, api::tagging, time};
 use http::{Response, StatusCode};
@@ -156,7 +156,8 @@ pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
     let replace = is_replace(call, "x-amz-metadata-directive")?;
     let tags = if own_tags { tagging::from_headers(headers)? } else { source.tags.clone() };
     if !replace && is_target && !encryption::is_requested(call) {
-        let message = "The copy of an object onto itself must replace its metadata or its encryption.";
+        let message =
+            "The copy of an object onto itself must replace its metadata or its encryption.";
         return Err(S3Error::bad_request("InvalidRequest", message));
     }
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
@@ -165,7 +166,8 @@ pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
     let algorithm =
         call.header("x-amz-checksum-algorithm").map(ChecksumAlgorithm::parse).transpose()?;
     let key = encryption::for_new_object(call).await?;
-    let (written, sums) = copy_range(call, &call.ctx, &source, (0, source.size), algorithm, key.as_ref()).await?;
+    let (written, sums) =
+        copy_range(call, &call.ctx, &source, (0, source.size), algorithm, key.as_ref()).await?;
     let mut head = ObjectMeta {
         size: source.size,
         etag: hex(&sums.md5),

@@ -173,7 +173,8 @@ pub fn unlock(
     match (record, customer_key(call, prefix)?) {
         (None, None) => Ok(None),
         (Some(record @ Encryption::Managed { key }), None) => {
-            let sealed = decode(key).ok_or_else(|| S3Error::internal("The object's key is damaged."))?;
+            let sealed =
+                decode(key).ok_or_else(|| S3Error::internal("The object's key is damaged."))?;
             let key = ObjectKey::new(&call.ctx.keys.open_key(&sealed)?);
             Ok(Some(Unlocked { record: record.clone(), key }))
         }
@@ -225,10 +226,11 @@ pub async fn put(
         Some(_) => return Err(malformed("SSEAlgorithm must be AES256.")),
     }
     let bucket_key = rule.get("BucketKeyEnabled").map(str::parse::<bool>).transpose();
-    let bucket_key = bucket_key.map_err(|_| malformed("BucketKeyEnabled must be true or false."))?;
-    let blocked = rule.child("BlockedEncryptionTypes").map(|types| {
-        types.children.iter().map(|one| one.text.trim()).collect::<Vec<_>>()
-    });
+    let bucket_key =
+        bucket_key.map_err(|_| malformed("BucketKeyEnabled must be true or false."))?;
+    let blocked = rule
+        .child("BlockedEncryptionTypes")
+        .map(|types| types.children.iter().map(|one| one.text.trim()).collect::<Vec<_>>());
     let blocks_customer_keys = match blocked.as_deref() {
         None | Some([]) => None,
         Some(["SSE-C"]) => Some(true),
@@ -237,7 +239,8 @@ pub async fn put(
     };
     // An older node would ignore the default.
     require_support(call).await?;
-    let record = BucketEncryption { is_default: default.is_some(), bucket_key, blocks_customer_keys };
+    let record =
+        BucketEncryption { is_default: default.is_some(), bucket_key, blocks_customer_keys };
     bucket_config::write(call, SETTING, &record).await?;
     Ok(Response::new(Body::empty()))
 }

@@ -10,7 +10,11 @@ const MANAGED: &[(&str, &str)] = &[(HEADER, ALGORITHM)];
 fn key_headers(prefix: &str, byte: u8) -> Vec<(String, String)> {
     let key = [byte; KEY_BYTES];
     let values = [ALGORITHM.to_owned(), encode(&key), encode(&synod_s3_md5::md5(&key))];
-    ["algorithm", "key", "key-md5"].iter().map(|name| format!("{prefix}-{name}")).zip(values).collect()
+    ["algorithm", "key", "key-md5"]
+        .iter()
+        .map(|name| format!("{prefix}-{name}"))
+        .zip(values)
+        .collect()
 }
 
 fn borrowed(headers: &[(String, String)]) -> Vec<(&str, &str)> {
@@ -20,9 +24,8 @@ fn borrowed(headers: &[(String, String)]) -> Vec<(&str, &str)> {
 fn holds_secret(path: &Path) -> bool {
     match std::fs::read_dir(path) {
         Ok(entries) => entries.flatten().any(|entry| holds_secret(&entry.path())),
-        Err(_) => {
-            memchr::memmem::find(&std::fs::read(path).unwrap_or_default(), SECRET.as_bytes()).is_some()
-        }
+        Err(_) => memchr::memmem::find(&std::fs::read(path).unwrap_or_default(), SECRET.as_bytes())
+            .is_some(),
     }
 }
 
@@ -56,7 +59,8 @@ async fn a_clients_key_is_needed_to_read_and_to_copy() {
         assert_eq!(nodes.request_text("GET", "/b/x", headers, "").await.0, 400, "{headers:?}");
     }
     // A copy onto itself replaces the key.
-    let mut copy = [vec![("x-amz-copy-source".to_owned(), "b/x".to_owned())], other.clone()].concat();
+    let mut copy =
+        [vec![("x-amz-copy-source".to_owned(), "b/x".to_owned())], other.clone()].concat();
     assert_eq!(nodes.request_text("PUT", "/b/x", &borrowed(&copy), "").await.0, 400);
     copy.extend(key_headers(SOURCE_CUSTOMER, 1));
     assert_eq!(nodes.request_text("PUT", "/b/x", &borrowed(&copy), "").await.0, 200);
@@ -71,13 +75,19 @@ async fn a_buckets_default_covers_multipart_uploads() {
                 </ApplyServerSideEncryptionByDefault><BucketKeyEnabled>false</BucketKeyEnabled>\
                 <BlockedEncryptionTypes><EncryptionType>SSE-C</EncryptionType>\
                 </BlockedEncryptionTypes></Rule>";
-    let setting = format!("<ServerSideEncryptionConfiguration>{rule}</ServerSideEncryptionConfiguration>");
-    let cases = [("PUT", "/b?encryption=", &*setting, 200, ""), ("GET", "/b?encryption=", "", 200, rule)];
+    let setting =
+        format!("<ServerSideEncryptionConfiguration>{rule}</ServerSideEncryptionConfiguration>");
+    let cases =
+        [("PUT", "/b?encryption=", &*setting, 200, ""), ("GET", "/b?encryption=", "", 200, rule)];
     nodes.assert_responses(&cases).await;
-    assert_eq!(nodes.request_text("PUT", "/b/y", &borrowed(&key_headers(CUSTOMER, 1)), "").await.0, 403);
+    assert_eq!(
+        nodes.request_text("PUT", "/b/y", &borrowed(&key_headers(CUSTOMER, 1)), "").await.0,
+        403
+    );
 
     let created = nodes.request_text("POST", "/b/x?uploads=", &[], "").await.2;
-    let (id, parts) = (element_text(&created, "UploadId"), [SECRET.repeat(190_000), "last".to_owned()]);
+    let (id, parts) =
+        (element_text(&created, "UploadId"), [SECRET.repeat(190_000), "last".to_owned()]);
     let mut list = String::new();
     for (number, part) in (1..).zip(&parts) {
         let path = format!("/b/x?partNumber={number}&uploadId={id}");
@@ -85,8 +95,10 @@ async fn a_buckets_default_covers_multipart_uploads() {
         let etag = head["etag"].to_str().expect("ASCII");
         list += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
     }
-    let (upload, list) =
-        (format!("/b/x?uploadId={id}"), format!("<CompleteMultipartUpload>{list}</CompleteMultipartUpload>"));
+    let (upload, list) = (
+        format!("/b/x?uploadId={id}"),
+        format!("<CompleteMultipartUpload>{list}</CompleteMultipartUpload>"),
+    );
     nodes
         .assert_responses(&[
             ("GET", &upload, "", 200, "<Size>4</Size>"),

@@ -253,16 +253,31 @@ impl LifecycleRule {
             }
         };
         let expiration = element.child("Expiration");
-        let keeps_markers = expiration.and_then(|e| e.get("ExpiredObjectDeleteMarker")) == Some("false");
+        let keeps_markers =
+            expiration.and_then(|e| e.get("ExpiredObjectDeleteMarker")) == Some("false");
         let expiration = expiration.filter(|e| !keeps_markers || e.children.len() > 1);
         let objects = expiration.map(Expiration::from_xml).transpose()?;
-        let rule = LifecycleRule { id, on, filter, written, objects, old, uploads, keeps_markers, minimum_size_varies: false };
+        let rule = LifecycleRule {
+            id,
+            on,
+            filter,
+            written,
+            objects,
+            old,
+            uploads,
+            keeps_markers,
+            minimum_size_varies: false,
+        };
         rule.check().map(|()| rule)
     }
 
     fn check(&self) -> S3Result<()> {
         let reject = |message: &str| Err(S3Error::bad_request("InvalidRequest", message));
-        if self.objects.is_none() && self.old.is_none() && self.uploads.is_none() && !self.keeps_markers {
+        if self.objects.is_none()
+            && self.old.is_none()
+            && self.uploads.is_none()
+            && !self.keeps_markers
+        {
             return reject("A rule must have an action.");
         }
         let of_objects = self.filter.count() > usize::from(self.filter.prefix.is_some());

@@ -66,7 +66,8 @@ async fn details_without_effect_read_back_as_written() {
     );
     for size in MINIMUM_SIZES {
         let header = [(MINIMUM_SIZE_HEADER, size)];
-        let (status, put, _) = nodes.request_text("PUT", "/b?lifecycle=", &header, &all(&rules)).await;
+        let (status, put, _) =
+            nodes.request_text("PUT", "/b?lifecycle=", &header, &all(&rules)).await;
         let (_, got, text) = nodes.request_text("GET", "/b?lifecycle=", &[], "").await;
         assert!(status == 200 && text.contains(&rules), "{status} {text}");
         assert!(put[MINIMUM_SIZE_HEADER] == size && got[MINIMUM_SIZE_HEADER] == size, "{got:?}");

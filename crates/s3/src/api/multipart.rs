@@ -88,8 +88,17 @@ pub async fn create(call: &S3Request) -> S3Result<Response<Body>> {
     let (owner, acl) = access::new_object_acl(call).await?;
     let (headers, owner_number) = (stored_headers(headers)?, call.requester.number());
     let encryption = encryption::for_new_object(call).await?.map(|key| key.record);
-    let upload =
-        UploadRecord { started, headers, sum, tags, lock: locked, owner, owner_number, acl, encryption };
+    let upload = UploadRecord {
+        started,
+        headers,
+        sum,
+        tags,
+        lock: locked,
+        owner,
+        owner_number,
+        acl,
+        encryption,
+    };
     let id = BlobId::new(started).to_string();
     let mut change = WriteBatch::default();
     change.conditions.push(key_exists(keys::bucket(&call.bucket)));
@@ -258,8 +267,10 @@ fn select_parts(
             return Err(S3Error::bad_request("InvalidPart", message));
         };
         if part.data_size() < MIN_PART_BYTES && parts.len() + 1 < listed.len() {
-            let message =
-                format!("Part {number} has {} bytes, less than {MIN_PART_BYTES}.", part.data_size());
+            let message = format!(
+                "Part {number} has {} bytes, less than {MIN_PART_BYTES}.",
+                part.data_size()
+            );
             return Err(S3Error::bad_request("EntityTooSmall", message));
         }
         parts.push(part);
@@ -284,7 +295,8 @@ fn combine_checksums(
     }
     let mut all = sums.into_iter().zip(parts);
     let (first, _) = all.next()?;
-    let sum = all.try_fold(first, |sum, (next, part)| algorithm.combine(&sum, &next, part.data_size()))?;
+    let sum =
+        all.try_fold(first, |sum, (next, part)| algorithm.combine(&sum, &next, part.data_size()))?;
     Some(checksum::encode(&sum))
 }
 

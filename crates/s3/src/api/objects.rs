@@ -3,7 +3,6 @@
 use crate::access;
 use crate::api::checksum;
 use crate::api::encryption::{self, CUSTOMER, Unlocked};
-use crate::replicas::cipher;
 use crate::api::payload::{BodyChecksums, Payload};
 use crate::api::preconditions::{Preconditions, parse_range};
 use crate::api::router::S3Request;
@@ -17,6 +16,7 @@ use crate::metadata::commit::{
 };
 use crate::metadata::keyspace::{ObjectMeta, WriteBatch};
 use crate::metadata::versioning::require_version;
+use crate::replicas::cipher;
 use crate::replicas::writer::{BlobWriter, WrittenBlob};
 use crate::{api::lifecycle, api::object_lock, time};
 use http::header::*;
@@ -195,7 +195,8 @@ pub async fn put_payload(
             (stored_headers(headers)?, object_lock::from_headers(headers, &bucket)?);
         let (owner, acl) = access::new_object_acl(call).await?;
         let owner_number = call.requester.number();
-        let known = ObjectMeta { headers, tags, lock, owner, owner_number, acl, ..ObjectMeta::default() };
+        let known =
+            ObjectMeta { headers, tags, lock, owner, owner_number, acl, ..ObjectMeta::default() };
         Ok((known, encryption::for_new_object(call).await?))
     };
     let (known, key) = match validate.await {

@@ -4,7 +4,6 @@
 
 use crate::access;
 use crate::api::encryption;
-use crate::auth::signing::Signing;
 use crate::api::objects::{MAX_PUT_BYTES, put_payload, set_checksums, set_upload_version};
 use crate::api::payload::{self, Payload};
 use crate::api::query::{Query, encode, encode_path};
@@ -12,6 +11,7 @@ use crate::api::router::{S3Request, check_key, split_path, xml_response};
 use crate::api::xml::XmlWriter;
 use crate::auth::identity::Requester;
 use crate::auth::post_policy::PostPolicy;
+use crate::auth::signing::Signing;
 use crate::context::StoreContext;
 use crate::error::{S3Error, S3Result};
 use crate::{api::checksum, api::tagging, auth::audit, auth::sigv4, time};

@@ -1,11 +1,11 @@
 //! Routes, authenticates and authorizes S3 requests.
 
 use crate::api::bucket_config::PropertyDocument;
-use crate::api::{encryption, payload};
-use crate::auth::signing::Signing;
 use crate::api::query::{Query, decode};
 use crate::api::xml::XmlWriter;
+use crate::api::{encryption, payload};
 use crate::auth::identity::Requester;
+use crate::auth::signing::Signing;
 use crate::auth::sigv4::{self, VerifiedSignature};
 use crate::context::StoreContext;
 use crate::disk::blob_id::{hex, random};

@@ -18,11 +18,11 @@
 //! | `trash/TIME-ID` | blobs of deleted objects |
 //! | `trash/hold-ID` | a running backup, for which the trash is kept |
 
-use crate::api::encryption::Encryption;
-use crate::replicas::cipher::data_size;
 use crate::access::{Grant, Owner};
 use crate::api::checksum::ChecksumAlgorithm;
+use crate::api::encryption::Encryption;
 use crate::disk::blob_id::BlobId;
+use crate::replicas::cipher::data_size;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;

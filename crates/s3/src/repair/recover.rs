@@ -114,7 +114,8 @@ pub async fn recover(
             return Err(invalid("The blobs must be distinct and belong to one key.".into()));
         }
     }
-    let (origin, key, encryption) = name.ok_or_else(|| invalid("Name at least one blob.".into()))?;
+    let (origin, key, encryption) =
+        name.ok_or_else(|| invalid("Name at least one blob.".into()))?;
     let bucket = into.clone().unwrap_or_else(|| origin.clone());
     let content = verify(ctx, &head, &records, origin == registry::BUCKET).await?;
     let (key, kind) = content.identify(&origin, key);

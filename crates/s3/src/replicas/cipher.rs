@@ -81,7 +81,8 @@ impl Encryptor {
     pub fn flush(&mut self) -> S3Result<Bytes> {
         let mut chunk = std::mem::take(&mut self.pending);
         if !chunk.is_empty() {
-            let sealed = self.key.seal_in_place_append_tag(nonce(self.chunk), Aad::empty(), &mut chunk);
+            let sealed =
+                self.key.seal_in_place_append_tag(nonce(self.chunk), Aad::empty(), &mut chunk);
             sealed.map_err(|_| S3Error::internal("A chunk cannot be encrypted."))?;
             self.chunk += 1;
         }
@@ -115,7 +116,8 @@ fn chunks(pieces: Vec<(BlobId, u64)>, from: u64, to: u64) -> impl Iterator<Item 
                 blob,
                 number,
                 stored: stored_start + stored..stored_start + size.min(stored + STORED_CHUNK_BYTES),
-                wanted: first.saturating_sub(data) as usize..(last - data).min(CHUNK_BYTES) as usize,
+                wanted: first.saturating_sub(data) as usize
+                    ..(last - data).min(CHUNK_BYTES) as usize,
             }
         })
     })
@@ -154,11 +156,13 @@ async fn decrypt_next(
 ) -> S3Result<Bytes> {
     let length = (chunk.stored.end - chunk.stored.start) as usize;
     while buffer.len() < length {
-        let more = stored.next().await.ok_or_else(|| S3Error::internal("The data ended too early."))?;
+        let more =
+            stored.next().await.ok_or_else(|| S3Error::internal("The data ended too early."))?;
         buffer.extend_from_slice(&more?);
     }
     let mut data = buffer.split_to(length);
-    if key.of_blob(chunk.blob)?.open_in_place(nonce(chunk.number), Aad::empty(), &mut data).is_err() {
+    if key.of_blob(chunk.blob)?.open_in_place(nonce(chunk.number), Aad::empty(), &mut data).is_err()
+    {
         tracing::error!(blob = %chunk.blob, "an object's data fails authentication");
         return Err(S3Error::internal("The object's data fails authentication: it was altered."));
     }

@@ -6,7 +6,6 @@
 //!   is dropped and repaired later.
 
 use crate::api::encryption::Unlocked;
-use crate::replicas::cipher::{Encryptor, stored_size};
 use crate::body::StreamBody;
 use crate::context::StoreContext;
 use crate::disk::blob_id::BlobId;
@@ -15,6 +14,7 @@ use crate::disk::store::run_blocking;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{self as keys, BlobRecord, WriteBatch};
 use crate::repair::repairer::MAX_UNCOMMITTED_MS;
+use crate::replicas::cipher::{Encryptor, stored_size};
 use crate::replicas::erasure::{ShardChunk, StripeEncoder};
 use crate::time;
 use bytes::Bytes;
@@ -138,9 +138,13 @@ impl BlobWriter {
         }
         let encoder = StripeEncoder::new(blob, scheme).map_err(S3Error::internal)?;
         let (ctx, failed) = (ctx.clone(), Vec::new());
-        let mut writer = BlobWriter { ctx, blob, encryptor, encoder, scheme, nodes, active, tasks, failed };
-        let label =
-            BlobLabel { upload: writer.ctx.upload.clone(), encryption: encryption.map(|one| one.record.for_label()), ..BlobLabel::new(blob, bucket, key) };
+        let mut writer =
+            BlobWriter { ctx, blob, encryptor, encoder, scheme, nodes, active, tasks, failed };
+        let label = BlobLabel {
+            upload: writer.ctx.upload.clone(),
+            encryption: encryption.map(|one| one.record.for_label()),
+            ..BlobLabel::new(blob, bucket, key)
+        };
         let of_part = |shard| BlobLabel {
             part: Some([shard, scheme.data, scheme.parity]),
             size,
