@@ -4,6 +4,7 @@ Usage: PORTS="EIGHT PORTS" limits.py SYNOD CGROUP [SECTION...]
 """
 
 import base64
+import glob
 import itertools
 import json
 import os
@@ -13,6 +14,7 @@ import struct
 import sys
 import threading
 import time
+from contextlib import ExitStack
 from typing import Any, Callable, Iterator
 
 from harness import CLIENT, CONSUL, DNS, FRONT, MIB, PAGES, SCALE, ZOOKEEPER
@@ -150,12 +152,17 @@ def jobs() -> None:
 
 
 def console() -> None:
-    with Processes("--jobs", "--log-level=debug"):
-        chatty = ["sh", "-c", "yes | head -c 3000000"]
-        wait_for(lambda: synod("job", "run", "--name=chatty", "--count=13", "--cores=0.05", "--memory=8M", "--command", *chatty))
-        print(call(CLIENT, "GET", "/synod/job/logs?job=chatty")[:300])
-        print(synod("job", "status", "chatty", "--output=json")[:1500])
-        print(call(CLIENT, "GET", "/synod/log")[:300])
+    with Processes("--jobs", "--log-level=debug") as held:
+        small = ["--count=13", "--cores=0.05", "--memory=16M"]
+        chatty = ["--command", "sh", "-c", "yes | head -c 1500000"]
+        wait_for(lambda: synod("job", "run", "--name=chatty", *small, *chatty))
+        tails = json.loads(call(CLIENT, "GET", "/synod/job/logs?job=chatty"))
+        expect("output in the console", [len(one["stdout"]) <= 4096 for one in tails], [True] * 12)
+        run = min(glob.glob(f"{held.dir}/data/jobs/**/chatty.0.*", recursive=True), key=len)
+        output = call(CLIENT, "GET", f"/synod/job/output?task={os.path.basename(run)}")
+        expect("output in one request", len(output), MIB)
+        lines = call(CLIENT, "GET", "/synod/log").splitlines()
+        expect("a node's log", len(lines) <= 200 and max(map(len, lines)) <= 2048, True)
 
 
 class ZooKeeper:
@@ -195,7 +202,7 @@ def zookeeper() -> None:
 
         check(("children", 250_000, 250_001, "error -8.", children))
         page = json.loads(call(CLIENT, "GET", "/synod/zookeeper?path=/p"))
-        print({name: str(value)[:60] for name, value in page.items()})
+        expect("a znode in the console", [len(page["names"]), len(page["data"])], [500, 16 << 10])
 
 
 def consul() -> None:
@@ -292,6 +299,7 @@ def balancer() -> None:
             with connect(DNS) as stream:
                 return ask(stream, size)
 
+        streams = held.enter_context(ExitStack())
         wait_for(lambda: register("web", 0) is None and head("") is None)
         check(
             ("a head", 64 << 10, (64 << 10) + 1, "431", lambda n: head("A: " + "a" * (n - 36) + "\r\n")),
@@ -299,7 +307,7 @@ def balancer() -> None:
             ("a registration", 64 << 10, (64 << 10) + 1, "4", lambda n: register("web", 0, n)),
             ("a DNS question", 4096, 4097, "closed", ask_once),
             ("DNS connections", 256, 257, "silent", up_to(lambda _: ask(streams.enter_context(connect(DNS))))),
-        ) if (streams := held.enter_context(type(held).__base__())) else None
+        )
         streams.close()
         check(("registrations", 999, 1000, "1000", up_to(lambda n: register("many", n))))
         wait_for(lambda: len(ask_once(100)) > 50_000)
