@@ -70,6 +70,15 @@ impl Registry {
     /// Discovers the registry from the cluster's keys, or from the AWS environment variables if the
     /// keys are unreadable. Prefers the node `preferred_node`.
     pub async fn discover(client: &Client, preferred_node: &str) -> Result<Registry, String> {
+        Registry::discover_with_ca(client, preferred_node, None).await
+    }
+
+    /// Like [`Registry::discover`], and trusts the authority in `ca` unless `AWS_CA_BUNDLE` is set.
+    pub async fn discover_with_ca(
+        client: &Client,
+        preferred_node: &str,
+        ca: Option<&std::path::Path>,
+    ) -> Result<Registry, String> {
         let variable = |name: &str| std::env::var(name).ok();
         let (pair, nodes) = match (client.get(KEY_PAIR_KEY).await, client.list(NODES).await) {
             (Ok(pair), Ok(nodes)) => (pair, nodes),
@@ -107,7 +116,7 @@ impl Registry {
             .await
             .cloned()
             .ok_or_else(|| format!("cannot reach the object store; tried {}", hosts.join(", ")))?;
-        let ca_bundle = variable("AWS_CA_BUNDLE").map(Into::into);
+        let ca_bundle = variable("AWS_CA_BUNDLE").map(Into::into).or(ca.map(std::path::Path::to_path_buf));
         let account =
             S3Account { endpoint, region: REGION.into(), credentials, token: None, ca_bundle };
         Ok(Registry { buckets: S3Client::open(account)?, hosts })

@@ -9,6 +9,7 @@ use crate::{
     ClusterState, Constraint, PlacementRequest, RESOURCE_KINDS, ResourceKind, RunningTask,
     WHOLE_GPU,
 };
+use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The attribute by which a node advertises support for container images.
@@ -19,7 +20,7 @@ pub const ISOLATION_ATTRIBUTE: (&str, &str) = ("synod.isolation", "1");
 const HOLDERS_MAX: usize = 5;
 
 /// A resource that can be lacking.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Resource {
     /// A divisible resource. For GPUs, only suitable ones count.
     Amount(ResourceKind),
@@ -54,7 +55,7 @@ impl Resource {
 }
 
 /// The reason a node rejects a task. Each node counts toward the first reason that applies.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub enum RejectReason {
     /// The node violates this constraint.
     Violates(Constraint),
@@ -79,7 +80,7 @@ pub enum RejectReason {
 }
 
 /// A queue at its limit.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct QueueFull {
     /// Its name.
     pub queue: String,
@@ -90,7 +91,7 @@ pub struct QueueFull {
 }
 
 /// A shortfall of one resource.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Shortfall {
     /// The resource.
     pub resource: Resource,
@@ -108,7 +109,7 @@ impl Shortfall {
 }
 
 /// A task that holds a needed resource.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Holder {
     /// The job name, or a reservation's owner.
     pub job: String,
@@ -121,7 +122,7 @@ pub struct Holder {
 }
 
 /// The node that comes closest to fitting.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct ClosestNode {
     /// Its name.
     pub node: String,
@@ -134,7 +135,7 @@ pub struct ClosestNode {
 }
 
 /// An explanation of why a request is pending.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Explanation {
     /// Node counts by reason. Each node counts once.
     pub reasons: Vec<(RejectReason, usize)>,

@@ -75,10 +75,16 @@ impl VictimSearch<'_> {
     }
 
     /// Returns whether a task could be preempted on its own. Another queue never loses its
-    /// guaranteed share, whatever the priority.
+    /// guaranteed share, whatever the priority. An application takes from others only the
+    /// guaranteed share of the queue that has its name.
     fn is_preemptible(&self, running: &RunningTask) -> bool {
+        let PlacementRequest { application, queue, priority, .. } = self.request;
+        let is_foreign = !application.is_empty() && running.application != *application;
+        if is_foreign && queue != application {
+            return false;
+        }
         let is_lower_priority =
-            running.priority.saturating_add(PRIORITY_GAP) <= self.request.priority;
+            !is_foreign && running.priority.saturating_add(PRIORITY_GAP) <= *priority;
         let may_preempt = if running.queue == self.request.queue {
             is_lower_priority
         } else {

@@ -63,6 +63,8 @@ impl fmt::Display for Constraint {
 pub struct PlacementRequest {
     /// Its job.
     pub job: String,
+    /// The job's application, which confines its priority. Empty means none.
+    pub application: String,
     /// The task numbers: one task, or a gang that starts together or not at all.
     pub tasks: Vec<u32>,
     /// The resources per task.
@@ -92,6 +94,8 @@ pub struct PlacementRequest {
 pub struct RunningTask {
     /// Its job.
     pub job: String,
+    /// The job's application, or empty.
+    pub application: String,
     /// Its number in the job.
     pub task: u32,
     /// The node.

@@ -564,3 +564,31 @@ fn resource_grant_outlives_its_node_on_the_machine() {
     state.pending = vec![request("two", 1, amounts(2, 2)), request("one", 2, amounts(1, 1))];
     assert_eq!(placed(&state), ["one"]);
 }
+
+#[test]
+fn priority_does_not_preempt_another_application() {
+    let of = |application: &str| RunningTask {
+        application: application.into(),
+        queue: "default".into(),
+        ..running(&format!("{application}-web"), "n", amounts(2, 0))
+    };
+    let mut state = ClusterState {
+        offers: vec![node("n", amounts(6, 0))],
+        running: vec![of("shop"), of("blog"), of("")],
+        ..ClusterState::default()
+    };
+    let victims = |state: &ClusterState, application: &str, queue: &str, cores| {
+        let application = application.to_owned();
+        let request = PlacementRequest { application, priority: 100, ..in_queue(queue, 9, cores) };
+        let plan = plan(&ClusterState { pending: vec![request], ..state.clone() }, usize::MAX);
+        plan.preemptions.iter().flat_map(|p| p.victims.clone()).collect::<Vec<_>>()
+    };
+    for queue in ["default", "shop"] {
+        assert_eq!(victims(&state, "shop", queue, 2), [0]);
+        assert!(victims(&state, "shop", queue, 4).is_empty());
+    }
+    assert_eq!(victims(&state, "", "default", 6).len(), 3, "the default application is not confined");
+    state.queues = [("shop".to_owned(), QueueShare { min: 1_000, ..QueueShare::default() })].into();
+    assert_eq!(victims(&state, "shop", "shop", 4).len(), 2, "a guarantee can be reclaimed");
+    assert_eq!(victims(&state, "blog", "shop", 2), [1], "but only by its application");
+}

@@ -1,79 +1,50 @@
-//! The client API for jobs.
+//! The client for jobs.
+//!
+//! It calls the nodes' job API. A node of an older release has none, so the client then reads and
+//! writes the keys itself, by the same rules.
 
 use crate::agent::container::pin_image;
+use crate::api::{ChangeResponse, ErrorResponse, JOB_API_PATH, ReadRequest, ReadResponse};
 use crate::model::records::encode;
 use crate::{
-    BalancerLoad, Drain, DryRun, Job, JobRecord, JobSnapshot, LicencePool, Stored, VolumeKey,
-    model::keys, now_ms,
+    BalancerLoad, Drain, DryRun, Entries, Job, JobChange, JobError, JobRecord, JobSnapshot,
+    LicencePool, PAGE_JOBS_MAX, Scope, Stored, Visibility, VolumeKey, model::keys, now_ms,
 };
-use std::fmt;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 use std::time::Duration;
-use synod_client::{Change, Client, Condition, Error, Mirror};
+use synod_client::{Change, Client, Error, Mirror};
 use synod_jobs_placement::{Explanation, QueueShare, validate_name};
 
 /// Maximum attempts at a write that conflicts with concurrent changes.
-const ATTEMPTS_MAX: usize = 10;
+pub const ATTEMPTS_MAX: usize = 10;
 /// Poll interval while waiting for a stopped job to end.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// An error from the jobs API.
-#[derive(Debug)]
-pub enum JobError {
-    /// The job or request is invalid.
-    Invalid(String),
-    /// A job with this name is still active.
-    StillActive(String),
-    /// The job is stopping.
-    Stopping(String),
-    /// There is no job of this name.
-    NotFound(String),
-    /// Every attempt conflicted with a concurrent change.
-    Contended(String),
-    /// The request to the cluster failed.
-    Cluster(Error),
-}
-
-impl fmt::Display for JobError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            JobError::Invalid(why) => write!(f, "{why}"),
-            JobError::StillActive(name) => write!(
-                f,
-                "job {name:?} has not ended; stop it first (`synod job stop {name}`) or use \
-                 another name"
-            ),
-            JobError::Stopping(name) => {
-                write!(f, "job {name:?} is being stopped: try again in a few seconds")
-            }
-            JobError::NotFound(name) => {
-                write!(f, "there is no job {name:?} (`synod job list` shows all)")
-            }
-            JobError::Contended(name) => {
-                write!(f, "job {name:?} was changed concurrently; try again")
-            }
-            JobError::Cluster(e) => write!(f, "{e}"),
-        }
-    }
-}
-
-impl std::error::Error for JobError {}
-
-impl From<Error> for JobError {
-    fn from(e: Error) -> JobError {
-        JobError::Cluster(e)
-    }
-}
+/// Timeout for a change. Callers usually have a shorter one.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client for the cluster's jobs.
 #[derive(Clone)]
 pub struct JobClient {
     client: Client,
+    pub(crate) scope: Scope,
 }
 
 impl JobClient {
-    /// Wraps a cluster client.
+    /// Wraps a cluster client. Its views hold all jobs until [`JobClient::scoped`] narrows them.
     pub fn new(client: Client) -> JobClient {
-        JobClient { client }
+        JobClient { client, scope: Scope::All }
+    }
+
+    /// Returns a client whose views and watches hold this scope. Changes do not depend on it.
+    pub fn scoped(&self, scope: Scope) -> JobClient {
+        JobClient { client: self.client.clone(), scope }
+    }
+
+    /// Returns a client whose views and watches hold one job.
+    pub fn for_job(&self, name: &str) -> JobClient {
+        self.scoped(Scope::Job(name.to_owned()))
     }
 
     /// Returns the underlying cluster client.
@@ -81,43 +52,130 @@ impl JobClient {
         self.client.clone()
     }
 
-    /// Reads a snapshot of all job state.
+    /// Calls a method of the job API, and returns `None` if the node has no such API. With a
+    /// timeout, the request is sent once; without, it is retried on other endpoints.
+    pub async fn call<R: DeserializeOwned>(
+        &self,
+        method: &str,
+        request: &(impl Serialize + Sync),
+        timeout: Option<Duration>,
+    ) -> Result<Option<R>, JobError> {
+        let path = format!("{JOB_API_PATH}{method}");
+        let json = serde_json::to_string(request).map_err(|e| JobError::Invalid(e.to_string()))?;
+        let reply = match timeout {
+            Some(timeout) => self.client.post_once(&path, &json, timeout).await?,
+            None => self.client.post_with_retry(&path, &json).await?,
+        };
+        if reply.status == 200 {
+            let invalid = |e: serde_json::Error| format!("invalid response to {path}: {e}");
+            let response = serde_json::from_slice(&reply.body).map_err(invalid);
+            return response.map(Some).map_err(JobError::Invalid);
+        }
+        match serde_json::from_slice::<ErrorResponse>(&reply.body) {
+            Ok(error) => Err(error.into()),
+            // Only root learns from an older node that a path does not exist.
+            Err(_) if matches!(reply.status, 403..=405 | 501) => Ok(None),
+            Err(_) => {
+                let json: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
+                let text = String::from_utf8_lossy(&reply.body);
+                Err(JobError::Invalid(json["message"].as_str().unwrap_or(text.trim()).to_owned()))
+            }
+        }
+    }
+
+    /// Like [`JobClient::call`], for a request that must not be repeated.
+    pub async fn call_to_write<R: DeserializeOwned>(
+        &self,
+        method: &str,
+        request: &(impl Serialize + Sync),
+    ) -> Result<Option<R>, JobError> {
+        // Find a node that has a quorum first, since the write cannot try several.
+        match self.call::<Value>("ping", &json!({}), None).await? {
+            Some(_) => self.call(method, request, Some(CHANGE_TIMEOUT)).await,
+            None => Ok(None),
+        }
+    }
+
+    /// Reads a snapshot of this client's scope. It may hold other jobs too.
     pub async fn view(&self) -> Result<JobSnapshot, JobError> {
+        self.read(self.scope.clone(), true).await
+    }
+
+    async fn read(&self, scope: Scope, explain: bool) -> Result<JobSnapshot, JobError> {
+        let request = ReadRequest { scope, explain, ..ReadRequest::default() };
+        if request.scope != Scope::All
+            && let Some(response) = self.call::<ReadResponse>("read", &request, None).await?
+            && let Some(entries) = response.complete(&Entries::new())
+        {
+            return Ok(response.into_snapshot(&entries));
+        }
         Ok(JobSnapshot::from_entries(&self.client.read_all(keys::ROOT).await?.1))
     }
 
-    /// Watches all job state. Parse the entries with [`JobSnapshot::from_entries`].
+    /// Reads the jobs whose names follow `after`, and returns where the next page starts, if there
+    /// may be one. With `explain`, the snapshot can say why jobs wait.
+    pub async fn page(
+        &self,
+        after: String,
+        application: Option<String>,
+        explain: bool,
+    ) -> Result<(JobSnapshot, Option<String>), JobError> {
+        let scope = Scope::Page { after: after.clone(), application: application.clone() };
+        let mut view = self.read(scope, explain).await?;
+        if view.obstacles.is_some() {
+            let last = view.jobs.keys().nth(PAGE_JOBS_MAX - 1).cloned();
+            return Ok((view, last));
+        }
+        view.jobs.retain(|name, stored| {
+            let owner = stored.record.job.application_name();
+            *name > after && application.as_deref().is_none_or(|wanted| wanted == owner)
+        });
+        Ok((view, None))
+    }
+
+    /// Mirrors the keys of all jobs, whatever the scope. See also [`JobClient::watch`].
     pub fn follow(&self) -> Mirror {
         self.client.mirror(keys::ROOT)
     }
 
-    /// Submits a job, replacing a finished job of the same name.
-    pub async fn submit(&self, job: &Job) -> Result<(), JobError> {
-        job.validate().map_err(JobError::Invalid)?;
-        let job = &pin_image(&self.client, job.clone()).await?;
-        let key = keys::job(&job.name);
+    /// Runs the scheduler for a job without writing anything.
+    pub async fn plan(&self, job: &Job) -> Result<DryRun, JobError> {
+        match self.call("plan", &json!({ "job": job }), None).await? {
+            Some(plan) => Ok(plan),
+            None => Ok(self.read(Scope::All, false).await?.dry_run(job, Visibility::All)),
+        }
+    }
+
+    /// Makes a change, and returns the service's version.
+    async fn change(&self, mut change: JobChange) -> Result<u64, JobError> {
+        let mut pinned = Ok(());
+        if let Some(job) = change.job_mut() {
+            job.validate().map_err(JobError::Invalid)?;
+            // A user who may not read the registry leaves this to the node.
+            pinned = pin_image(&self.client, job.clone(), None).await.map(|found| *job = found);
+        }
+        let tagged = json!(change);
+        if let Some((method, request)) = tagged.as_object().and_then(|one| one.iter().next())
+            && let Some(done) = self.call_to_write::<ChangeResponse>(method, request).await?
+        {
+            return Ok(done.version);
+        }
+        pinned?;
         for _ in 0..ATTEMPTS_MAX {
-            let view = self.view().await?;
-            let before = view.jobs.get(&job.name);
-            if let Some(stored) = before.filter(|stored| !view.has_ended(&stored.record)) {
-                let name = job.name.clone();
-                return Err(if stored.record.stopped {
-                    JobError::Stopping(name)
-                } else {
-                    JobError::StillActive(name)
-                });
-            }
-            view.admit(job).map_err(JobError::Invalid)?;
-            let previous = before.map_or(0, |stored| stored.modified);
-            let record = JobRecord::submitted(job, before.map(|stored| &stored.record), now_ms());
-            let old = Change::DeleteAll(keys::tasks(&job.name));
-            let changes = vec![old, Change::Put(key.clone(), encode(&record), 0)];
-            let conditions = vec![Condition::Modified(key.clone(), previous)];
-            if self.client.write_if(conditions, changes, None).await?.is_some() {
-                return Ok(());
+            let write = self.read(Scope::All, false).await?.prepare(&change, now_ms())?;
+            let version = write.version();
+            if write.changes.is_empty()
+                || self.client.write_if(write.conditions, write.changes, None).await?.is_some()
+            {
+                return Ok(version);
             }
         }
-        Err(JobError::Contended(job.name.clone()))
+        Err(JobError::Contended(change.name().to_owned()))
+    }
+
+    /// Submits a job, replacing a finished job of the same name.
+    pub async fn submit(&self, job: &Job) -> Result<(), JobError> {
+        self.change(JobChange::Submit { job: Box::new(job.clone()), anyway: true }).await.map(drop)
     }
 
     /// Creates or updates a service, and returns its version. `change` maps the current spec, if
@@ -128,41 +186,16 @@ impl JobClient {
         force_restart: bool,
         change: impl Fn(Option<&Job>) -> Result<Job, String>,
     ) -> Result<u64, JobError> {
-        let key = keys::job(name);
         for _ in 0..ATTEMPTS_MAX {
-            let view = self.view().await?;
-            let before = view.jobs.get(name);
-            let active = before.filter(|stored| !view.has_ended(&stored.record));
-            match active.map(|stored| &stored.record) {
-                Some(record) if record.stopped => return Err(JobError::Stopping(name.into())),
-                Some(record) if !record.job.is_service => {
-                    return Err(JobError::StillActive(name.into()));
-                }
-                _ => {}
-            }
-            // Retry a failed version, since the cause may have been external.
-            let fails =
-                |stored: &Stored<JobRecord>| view.failure(&stored.record, now_ms()).is_some();
-            let force_restart = force_restart || active.is_some_and(fails);
-            let previous =
-                before.map(|stored| &stored.record).filter(|record| record.job.is_service);
-            let job = change(previous.map(|record| &record.job)).map_err(JobError::Invalid)?;
-            job.validate().map_err(JobError::Invalid)?;
-            view.admit(&job).map_err(JobError::Invalid)?;
-            let job = pin_image(&self.client, job).await?;
-            let (record, old) = match active {
-                Some(stored) => (stored.record.updated(&job, force_restart, now_ms()), None),
-                None => {
-                    let old = Change::DeleteAll(keys::tasks(name));
-                    (JobRecord::submitted(&job, previous, now_ms()), Some(old))
-                }
-            };
-            let put = Change::Put(key.clone(), encode(&record), 0);
-            let seen = before.map_or(0, |stored| stored.modified);
-            let conditions = vec![Condition::Modified(key.clone(), seen)];
-            let changes = old.into_iter().chain([put]).collect();
-            if self.client.write_if(conditions, changes, None).await?.is_some() {
-                return Ok(record.rollout.version);
+            let view = self.read(Scope::Job(name.into()), false).await?;
+            let stored = view.jobs.get(name);
+            let current = stored.map(|stored| &stored.record.job).filter(|job| job.is_service);
+            let job = Box::new(change(current).map_err(JobError::Invalid)?);
+            let revision = Some(stored.map_or(0, |stored| stored.modified));
+            let deploy = JobChange::Deploy { job, anyway: true, restart: force_restart, revision };
+            match self.change(deploy).await {
+                Err(JobError::Contended(_)) => {}
+                done => return done,
             }
         }
         Err(JobError::Contended(name.into()))
@@ -171,44 +204,12 @@ impl JobClient {
     /// Rolls a service back to version `to`, or to the previous one. Returns the resulting version
     /// number.
     pub async fn revert(&self, name: &str, to: Option<u64>) -> Result<u64, JobError> {
-        let key = keys::job(name);
-        for _ in 0..ATTEMPTS_MAX {
-            let view = self.view().await?;
-            let stored = view.jobs.get(name).filter(|stored| stored.record.job.is_service);
-            let stored = stored.ok_or_else(|| JobError::NotFound(name.into()))?;
-            if stored.record.stopped {
-                return Err(JobError::Stopping(name.into()));
-            }
-            let record = stored.record.reverted(to, now_ms()).map_err(JobError::Invalid)?;
-            view.admit(&record.job).map_err(JobError::Invalid)?;
-            let conditions = vec![Condition::Modified(key.clone(), stored.modified)];
-            let put = Change::Put(key.clone(), encode(&record), 0);
-            if self.client.write_if(conditions, vec![put], None).await?.is_some() {
-                return Ok(record.rollout.version);
-            }
-        }
-        Err(JobError::Contended(name.into()))
+        self.change(JobChange::Revert { name: name.into(), version: to }).await
     }
 
     /// Stops a job's running tasks and prevents the rest from starting.
     pub async fn stop(&self, name: &str) -> Result<(), JobError> {
-        let key = keys::job(name);
-        for _ in 0..ATTEMPTS_MAX {
-            let view = self.view().await?;
-            let Some(stored) = view.jobs.get(name) else {
-                return Err(JobError::NotFound(name.into()));
-            };
-            if stored.record.stopped || view.has_ended(&stored.record) {
-                return Ok(());
-            }
-            let record = JobRecord { stopped: true, ..stored.record.clone() };
-            let conditions = vec![Condition::Modified(key.clone(), stored.modified)];
-            let put = Change::Put(key.clone(), encode(&record), 0);
-            if self.client.write_if(conditions, vec![put], None).await?.is_some() {
-                return Ok(());
-            }
-        }
-        Err(JobError::Contended(name.into()))
+        self.change(JobChange::Stop { name: name.into() }).await.map(drop)
     }
 
     /// Restarts all tasks of a job.
@@ -217,7 +218,8 @@ impl JobClient {
     /// resubmitted once it has ended; if this future is dropped in between, the job stays stopped.
     pub async fn restart(&self, name: &str) -> Result<Option<u64>, JobError> {
         let unknown = || JobError::NotFound(name.into());
-        let previous = self.view().await?.jobs.remove(name).ok_or_else(unknown)?.record;
+        let mut view = self.read(Scope::Job(name.into()), false).await?;
+        let previous = view.jobs.remove(name).ok_or_else(unknown)?.record;
         if previous.job.is_service {
             let same = |job: Option<&Job>| job.cloned().ok_or_else(|| unknown().to_string());
             return self.deploy(name, true, same).await.map(Some);
@@ -256,7 +258,7 @@ impl JobClient {
 
     /// Starts draining a node, or with `None` makes it schedulable again.
     pub async fn drain(&self, node: &str, drain: Option<Drain>) -> Result<(), JobError> {
-        let view = self.view().await?;
+        let view = self.read(Scope::Node(node.into()), false).await?;
         let exists =
             view.offers.contains_key(node) || drain.is_none() && view.drains.contains_key(node);
         if !exists {
@@ -288,17 +290,8 @@ impl JobClient {
         created: i64,
         forget: bool,
     ) -> Result<(), JobError> {
-        for _ in 0..ATTEMPTS_MAX {
-            let view = self.view().await?;
-            if view.volumes.get(key).is_none_or(|stored| stored.created != created) {
-                return Ok(());
-            }
-            let txn = view.volume_removal(key, forget, now_ms()).map_err(JobError::Invalid)?;
-            if self.client.write_if(txn.conditions, txn.changes, None).await?.is_some() {
-                return Ok(());
-            }
-        }
-        Err(JobError::Invalid("the cluster kept placing tasks meanwhile; try again".into()))
+        let (volume, instance) = key.clone();
+        self.change(JobChange::RemoveVolume { volume, instance, created, forget }).await.map(drop)
     }
 
     /// Writes a cluster-wide scheduling setting.
@@ -325,8 +318,13 @@ impl BalancerLoad {
 
 impl JobSnapshot {
     /// Runs the scheduler for a job without writing anything.
-    pub fn dry_run(&self, job: &Job) -> DryRun {
-        self.dry_run_at(job, now_ms())
+    pub fn dry_run(&self, job: &Job, visibility: Visibility<'_>) -> DryRun {
+        let mut plan = self.dry_run_at(job, now_ms());
+        for (job, ..) in plan.victims.iter_mut().filter(|v| !self.is_visible(&v.0, visibility)) {
+            *job = "(another application)".into();
+        }
+        plan.pending_reason = plan.pending_reason.map(|why| self.redact(why, visibility));
+        plan
     }
 
     /// Explains why a job's tasks are pending. Returns `None` if none is, or they are about to

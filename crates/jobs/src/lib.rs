@@ -21,6 +21,7 @@
 
 pub mod agent;
 mod aliases;
+pub mod api;
 mod client;
 mod clock;
 mod event_log;
@@ -28,13 +29,21 @@ pub mod model;
 mod node;
 mod node_records;
 mod scheduler;
+mod watch;
 
 pub use agent::directory::RELAY_SECRET_PATH;
 pub use agent::machine_settings::MachineSettings;
 pub use agent::task_usage::{TaskResources, TaskSample, TaskUsage};
 #[doc(hidden)]
 pub use aliases::*;
-pub use client::{JobClient, JobError};
+pub use agent::container::pin_image;
+pub use client::{ATTEMPTS_MAX, JobClient};
+pub use model::change::{JobChange, JobWrite};
+pub use model::error::JobError;
+pub use model::ownership::{DEFAULT_APPLICATION, is_named_after, qualified_name};
+pub use model::scope::{Entries, Obstacles, PAGE_JOBS_MAX, ReadRange, Scope, Visibility};
+pub use model::status_json::explanation_json;
+pub use synod_oci::ImageReference;
 pub use clock::now_ms;
 pub use model::autoscale::{BalancerLoad, DEFAULT_TARGET_REQUESTS, ScalingPolicy};
 pub use model::autoscale_latency::Latency;

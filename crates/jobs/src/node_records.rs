@@ -2,7 +2,7 @@
 
 use crate::model::node_state::RecordChange;
 use crate::model::records::encode;
-use crate::{JobClient, JobError, NodeUpkeep, model::keys};
+use crate::{JobClient, JobError, NodeUpkeep, Scope, model::keys};
 use synod_client::{Change, Condition};
 
 /// Maximum records changed per transaction. A server accepts 128 conditions.
@@ -11,7 +11,7 @@ const CHANGES_MAX: usize = 100;
 impl JobClient {
     /// Deletes the record and the drain request of a node that is gone. It is listed again if it returns.
     pub async fn forget_node(&self, node: &str) -> Result<(), JobError> {
-        let view = self.view().await?;
+        let view = self.scoped(Scope::Node(node.into())).view().await?;
         if !view.offers.contains_key(node) {
             if !view.nodes.contains_key(node) {
                 let why = format!("there is no node {node:?}; `synod job nodes` lists all");

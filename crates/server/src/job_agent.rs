@@ -196,21 +196,30 @@ impl AgentHandle {
 
 /// Returns the permission required to read jobs and their output.
 pub(crate) fn permission(request: &Request) -> RequiredAccess {
-    // Any other spelling of the path requires `root`.
-    if [OUTPUT_PATH, JOBS_PATH, logs::LOGS_PATH].contains(&request.uri().path()) {
-        RequiredAccess::READ_JOBS
-    } else {
-        RequiredAccess::Root
+    match request.uri().path() {
+        JOBS_PATH => RequiredAccess::READ_JOBS,
+        // The handlers check the application of the job.
+        OUTPUT_PATH | logs::LOGS_PATH => RequiredAccess::User,
+        // Any other spelling of the path.
+        _ => RequiredAccess::Root,
     }
 }
 
-/// Registers the endpoint for this node's task output.
-pub fn route(router: &mut Router, data_dir: &Path) {
+/// Registers the endpoint for this node's task output. A worker has no keyspace, and its guard
+/// checks a ticket instead.
+pub fn route(router: &mut Router, data_dir: &Path, keyspace: Option<synod_kv_services::Keyspace>) {
     let dir = jobs_dir(data_dir);
-    router.route(OUTPUT_PATH, permission, move |request: Request, _: Caller| {
+    router.route(OUTPUT_PATH, permission, move |request: Request, caller: Caller| {
         let (dir, query) = (dir.clone(), request.uri().query().unwrap_or("").to_owned());
-        let read = tokio::task::spawn_blocking(move || read_output(&dir, &query));
-        async { read.await.unwrap_or_else(|e| not_found(&e.to_string())).map(Body::from) }
+        let (keyspace, run) = (keyspace.clone(), crate::job_api::tickets::query_param(&request, "task"));
+        let read = tokio::task::spawn_blocking(move || {
+            let check = |keyspace| crate::job_api::access::check_run_access(keyspace, &caller, &run);
+            match keyspace.as_ref().map_or(Ok(()), check) {
+                Ok(()) => read_output(&dir, &query).map(Body::from),
+                Err(rejection) => rejection.to_response(),
+            }
+        });
+        async { read.await.unwrap_or_else(|e| not_found(&e.to_string()).map(Body::from)) }
     });
 }
 

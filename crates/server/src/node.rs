@@ -277,7 +277,7 @@ async fn start_apis(
     crate::security::s3_key::route(&mut router, keyspace);
     crate::security::sealing::start(&mut router, keyspace);
     if settings.jobs {
-        job_agent::route(&mut router, &settings.data_dir);
+        job_agent::route(&mut router, &settings.data_dir, Some(keyspace.clone()));
     }
     let zookeeper_listeners = settings.listen_zookeeper()?;
     let zookeeper = zookeeper::open(settings, &zookeeper_listeners, keyspace, clients).await?;
@@ -286,6 +286,7 @@ async fn start_apis(
     let everywhere = [listening, &zookeeper_listeners, &consul_listeners].concat();
     let load = JobScanner::watch(handle.clone());
     status::route(&mut router, handle.clone());
+    let job_api = crate::job_api::service::JobApi::route(&mut router, keyspace, settings);
     crate::job_api::logs::route(&mut router, keyspace, settings);
     crate::job_api::relay_secret::route(&mut router, keyspace);
     crate::log_tail::route(&mut router);
@@ -314,6 +315,7 @@ async fn start_apis(
         consul.serve(&consul_listeners, limits).await.map_err(|e| e.to_string())?;
     }
     actions.connect(serving.in_process());
+    job_api.connect(serving.in_process());
     scanner.connect(serving.in_process());
     listeners::log_listeners(settings, &everywhere, handle.published().users().enabled);
     Ok((serving, recording))

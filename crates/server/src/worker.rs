@@ -102,7 +102,7 @@ async fn serve(args: WorkerArgs) -> Outcome {
     let url =
         if verifier.uses_tickets().await { format!("{scheme}://worker@{host}") } else { with_key };
     let mut router = Router::new(OutputGuard { verifier, key_header }, Vec::new(), Arc::default());
-    job_agent::route(&mut router, &args.data_dir);
+    job_agent::route(&mut router, &args.data_dir, None);
     let connections = reserve_descriptors(node::raise_descriptors());
     let limits = ConnectionLimits {
         connections,

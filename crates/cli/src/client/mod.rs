@@ -2,6 +2,7 @@
 //! `lock`, `elect`, `session`, `file`, `service`, `route`, `member`, `cell`, `status`, `endpoint`, `compact`,
 //! `alarm`, `user`, `role`, `auth`.
 
+mod application_roles;
 mod alarms;
 mod alerts;
 mod bundle;

@@ -2,9 +2,12 @@
 
 use super::{ConnectArgs, table};
 use crate::Outcome;
+use bytes::Bytes;
 use clap::{Args, Subcommand};
+use serde_json::{Value, json};
 use std::time::Duration;
 use synod_client::{Client, Error};
+use synod_jobs::JobClient;
 use synod_proxy::{ROUTES, RouteTarget, route_key};
 use synod_supervisor::{access, note};
 
@@ -51,9 +54,8 @@ impl RouteArgs {
 
 impl RouteCommand {
     async fn run(&self, client: &Client, connect: &ConnectArgs) -> Outcome {
-        let to_message = |e: Error| e.to_string();
         match self {
-            RouteCommand::List => print(connect, &client.list(ROUTES).await.map_err(to_message)?),
+            RouteCommand::List => print(connect, &list(client).await?),
             RouteCommand::Set { place: route, service, strip } => {
                 set(client, route, service, *strip).await?;
                 let instances = client.instances(Some(service)).await;
@@ -65,11 +67,13 @@ impl RouteCommand {
             }
             RouteCommand::Remove { place: route } => {
                 let key = route_key(route)?;
-                if client.get(&key).await.map_err(to_message)?.is_none() {
+                if get(client, &key).await?.is_none() {
                     return Err(format!("there is no route for {route}; see `synod route list`"));
                 }
                 let delete = vec![synod_client::Change::Delete(key)];
-                client.write_if(Vec::new(), delete, None).await.map_err(to_message)?;
+                if let Err(error) = client.write_if(Vec::new(), delete, None).await {
+                    change_for_application(client, route, None, error).await?;
+                }
             }
         }
         Ok(())
@@ -78,7 +82,7 @@ impl RouteCommand {
 
 /// Creates a route if it is missing. Fails if it points to another service.
 pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> Outcome {
-    let goal = client.get(&route_key(route)?).await.map_err(|e| e.to_string())?;
+    let goal = get(client, &route_key(route)?).await?;
     match goal.and_then(|goal| serde_json::from_slice::<RouteTarget>(&goal).ok()) {
         Some(goal) if goal.service == service => Ok(()),
         Some(RouteTarget { service: other, .. }) => Err(format!(
@@ -91,13 +95,62 @@ pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> 
 /// Routes a host, or a path prefix on it, to a service.
 async fn set(client: &Client, route: &str, service: &str, strip: bool) -> Outcome {
     synod_kv_coordination::check_service_name("service", service)?;
-    let value = serde_json::to_vec(&RouteTarget { service: service.into(), strip });
-    let value = value.map_err(|e| e.to_string())?;
-    client.put(&route_key(route)?, value, 0).await.map(drop).map_err(|e| e.to_string())
+    let target = RouteTarget { service: service.into(), strip };
+    let value = serde_json::to_vec(&target).map_err(|e| e.to_string())?;
+    match client.put(&route_key(route)?, value, 0).await {
+        Ok(()) => Ok(()),
+        Err(error) => change_for_application(client, route, Some(&target), error).await,
+    }
 }
 
-fn print(connect: &ConnectArgs, routes: &[(bytes::Bytes, bytes::Bytes)]) {
-    let read = |(key, value): &(bytes::Bytes, bytes::Bytes)| {
+/// Returns whether the user may not use the route keys. A role that is limited to an application
+/// goes through the job API instead.
+fn is_denied(error: &Error) -> bool {
+    matches!(error, Error::Refused(status) if status.code() == tonic::Code::PermissionDenied)
+}
+
+/// Sets or removes a route through the job API, if `error` says that its key may not be written.
+async fn change_for_application(
+    client: &Client,
+    route: &str,
+    target: Option<&RouteTarget>,
+    error: Error,
+) -> Outcome {
+    if !is_denied(&error) {
+        return Err(error.to_string());
+    }
+    let request = json!({ "route": route, "target": target });
+    let done = JobClient::new(client.clone()).call_to_write::<Value>("route", &request).await;
+    done.map_err(|e| e.to_string())?.map(drop).ok_or_else(|| error.to_string())
+}
+
+/// Returns the key and the value of each route that the user may see.
+async fn list(client: &Client) -> Outcome<Vec<(Bytes, Bytes)>> {
+    let error = match client.list(ROUTES).await {
+        Err(error) if is_denied(&error) => error,
+        all => return all.map_err(|e| e.to_string()),
+    };
+    let own = JobClient::new(client.clone()).call::<Value>("routes", &json!({}), None).await;
+    let own = own.ok().flatten().ok_or_else(|| error.to_string())?;
+    let pair = |(route, target): (&String, &Value)| {
+        (Bytes::from(format!("{ROUTES}{route}")), Bytes::from(target.to_string()))
+    };
+    Ok(own["routes"].as_object().into_iter().flatten().map(pair).collect())
+}
+
+/// Returns a route's value, if the user may see it.
+async fn get(client: &Client, key: &str) -> Outcome<Option<Bytes>> {
+    match client.get(key).await {
+        Err(error) if is_denied(&error) => {
+            let mut all = list(client).await?.into_iter();
+            Ok(all.find(|(found, _)| found[..] == *key.as_bytes()).map(|(_, value)| value))
+        }
+        value => value.map_err(|e| e.to_string()),
+    }
+}
+
+fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {
+    let read = |(key, value): &(Bytes, Bytes)| {
         let place = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
         (place, serde_json::from_slice::<RouteTarget>(value).ok())
     };
@@ -106,7 +159,7 @@ fn print(connect: &ConnectArgs, routes: &[(bytes::Bytes, bytes::Bytes)]) {
         for (route, goal) in &all {
             let (service, strip) =
                 goal.as_ref().map_or((None, false), |g| (Some(&g.service), g.strip));
-            println!("{}", serde_json::json!({"route": route, "service": service, "strip": strip}));
+            println!("{}", json!({"route": route, "service": service, "strip": strip}));
         }
         return;
     }

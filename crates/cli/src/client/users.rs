@@ -1,5 +1,6 @@
 //! `synod user`, `synod role` and `synod auth`, modeled on etcdctl's commands.
 
+use super::application_roles::{self, GrantApplicationArgs};
 use super::{ConnectArgs, display_inline, key_range, password, table, text_or_base64};
 use crate::Outcome;
 use clap::{Args, Subcommand, ValueEnum};
@@ -160,6 +161,15 @@ enum RoleCommand {
         #[command(flatten)]
         keys: KeyRangeArgs,
     },
+    /// Give a role one application: its jobs, logs, volumes, secret files, images and hosts
+    GrantApplication(GrantApplicationArgs),
+    /// Take an application away from a role
+    RevokeApplication {
+        /// Role name
+        role: String,
+        /// Application name
+        application: String,
+    },
     /// Revoke a role's permission on keys
     RevokePermission {
         /// Role name
@@ -258,6 +268,15 @@ impl RoleArgs {
                 );
                 let grant = pb::AuthRoleGrantPermissionRequest { name: role, perm: Some(perm) };
                 print_result(c, c.call(auth.role_grant_permission(grant)).await, &message)?;
+            }
+            RoleCommand::GrantApplication(args) => {
+                let message = format!("role {} has application {}", args.role, args.application);
+                print_result(c, args.grant(c, &mut auth).await, &message)?;
+            }
+            RoleCommand::RevokeApplication { role, application } => {
+                let message = format!("role {role} no longer has application {application}");
+                let revoked = application_roles::revoke(c, &mut auth, &role, &application).await;
+                print_result(c, revoked, &message)?;
             }
             RoleCommand::RevokePermission { role, keys } => {
                 let perm = keys.permission(PermissionKind::Read);

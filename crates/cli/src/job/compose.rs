@@ -36,6 +36,7 @@ pub(super) async fn run(
         return Err(refusal(connect, &project));
     }
     let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
+    let jobs = jobs.scoped(synod_jobs::Scope::Application(project.name.clone()));
     let view = with_timeout(connect, jobs.view()).await?;
     if args.down {
         return down(connect, &jobs, &project, &view, args.dry_run).await;
@@ -255,7 +256,7 @@ async fn run_stage(
 
 /// Waits until a one-off service has ended, and fails unless all its tasks succeeded.
 async fn wait_finished(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> Outcome {
-    let mut views = watch_views(connect, jobs).await?;
+    let mut views = watch_views(connect, &jobs.for_job(name)).await?;
     let mut reported = BTreeSet::new();
     loop {
         let view = views.borrow_and_update().clone();

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_jobs::{
-    Job, JobClient, JobRecord, JobSnapshot, PinnedImage, RolloutFailure, Stored, TaskState, now_ms,
+    Job, JobClient, JobRecord, JobSnapshot, PinnedImage, RolloutFailure, Stored, TaskState, now_ms, qualified_name,
 };
 use synod_supervisor::{line, note};
 
@@ -37,6 +37,10 @@ pub struct DeployArgs {
     /// or Compose file (compose.yaml)
     #[arg(value_name = "NAME|FILE")]
     name: String,
+    /// Application that owns the service; its name is put before the service's, and an image runs
+    /// in its network [default: the current one, or else default]
+    #[arg(long, value_name = "NAME")]
+    application: Option<String>,
     /// Number of instances, or a range to autoscale within: 5, or 2..10 [default: 1, or the current
     /// count]
     #[arg(long, value_parser = scaling::parse_count, value_name = "INSTANCES")]
@@ -140,8 +144,11 @@ impl DeployArgs {
             self.hosts.extend(file.hosts);
             file.job
         });
+        if let Some(application) = &self.application {
+            self.name = qualified_name(application, &self.name);
+        }
         let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
-        let jobs = JobClient::new(client.clone());
+        let jobs = JobClient::new(client.clone()).for_job(&self.name);
         let change = |current: Option<&Job>| self.job(file.as_ref(), current);
         let view = with_timeout(&self.connect, jobs.view()).await?;
         let current = view.jobs.get(&self.name).map(|known| &known.record.job);
@@ -179,6 +186,23 @@ impl DeployArgs {
             .collect();
         let is_own = |arg: &&String| own.iter().any(|own| arg.split('=').next() == Some(own));
         self.command.iter().skip(1).filter(is_own).collect()
+    }
+
+    /// Puts the service into its application. A new one's image runs in the application's network,
+    /// and an existing service stays in the network that it has.
+    fn assign_application(&self, job: &mut Job, current: Option<&Job>) {
+        let named = Some(job.application.clone()).filter(|name| !name.is_empty());
+        let inherited = current.map(|current| current.application_name().to_owned());
+        if job.isolation.is_none() && job.image.is_some() {
+            job.isolation = current.and_then(|current| current.isolation.clone());
+        }
+        if let Some(application) = self.application.clone().or(named).or(inherited) {
+            job.set_application(&application);
+        }
+        job.name.clone_from(&self.name);
+        if current.is_none_or(|current| current.image.is_none()) {
+            job.isolate_in_application();
+        }
     }
 
     /// Builds the job by applying the flags to the job file, or else to the current job.
@@ -227,6 +251,7 @@ impl DeployArgs {
             job.command =
                 if in_image { self.command.clone() } else { absolute_command(&self.command)? };
         }
+        self.assign_application(&mut job, current);
         match job.command.is_empty() && job.image.is_none() {
             true => Err(format!(
                 "there is no service {:?} yet: say what it runs with --image IMAGE or \
@@ -327,7 +352,7 @@ pub(super) async fn wait_healthy(
     name: &str,
     version: u64,
 ) -> Outcome {
-    let mut views = watch_views(connect, jobs).await?;
+    let mut views = watch_views(connect, &jobs.for_job(name)).await?;
     let mut progress =
         RolloutProgress { started: Instant::now(), reported: BTreeSet::new(), healthy: 0 };
     loop {

@@ -93,7 +93,7 @@ impl HoldArgs {
     pub async fn run(self, connect: &ConnectArgs, client: Client) -> Outcome {
         let job = self.resources.job();
         let owner = self.owner.unwrap_or_else(locks::default_owner);
-        let jobs = JobClient::new(client.clone());
+        let jobs = JobClient::new(client.clone()).scoped(synod_jobs::Scope::Capacity);
         // The user may be allowed to acquire resources but not to view jobs.
         if !self.anyway
             && let Ok(view) = with_timeout(connect, jobs.view()).await

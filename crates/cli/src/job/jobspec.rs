@@ -166,7 +166,7 @@ fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<
     };
     let mut groups = 0;
     let known =
-        ["type", "priority", "queue", "strategy", "kind", "constraint", "affinity", "group"];
+        ["type", "application", "priority", "queue", "strategy", "kind", "constraint", "affinity", "group"];
     for structure in block.body {
         match &structure {
             Structure::Attribute(a) => match a.key() {
@@ -182,6 +182,7 @@ fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<
                 "priority" => {
                     job.priority = number(a).map_err(|reason| format!("{reason}, 0 to 100"))?;
                 }
+                "application" => job.set_application(&text(a)?),
                 "queue" => job.queue = text(a)?,
                 "strategy" => job.preferences.strategy = strategy(&text(a)?)?,
                 "kind" => job.preferences.kind = text(a)?,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io::Write;
 use std::time::{Duration, Instant};
-use synod_client::{Error, address_of};
+use synod_client::address_of;
 use synod_jobs::agent::output::OutputStream;
 use synod_jobs::{JobClient, JobError, JobRecord, JobSnapshot, RunEnd, Stored, TaskState};
 use synod_server::job_agent::OFFSET_HEADER;
@@ -139,28 +139,9 @@ pub(super) async fn watch_views(
     connect: &ConnectArgs,
     jobs: &JobClient,
 ) -> Outcome<watch::Receiver<JobSnapshot>> {
-    let mut mirror = jobs.follow();
-    let first = async {
-        loop {
-            match mirror.changed().await {
-                Err(Error::Unavailable(_)) => tokio::time::sleep(POLL_INTERVAL).await,
-                known => return known.map_err(|e| e.to_string()),
-            }
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(connect.timeout), first)
-        .await
-        .map_err(|_| format!("no endpoint answers within {} s", connect.timeout))??;
-    let (tell, told) = watch::channel(JobSnapshot::from_entries(mirror.entries()));
-    tokio::spawn(async move {
-        while !tell.is_closed() {
-            match mirror.changed().await {
-                Ok(()) => drop(tell.send_replace(JobSnapshot::from_entries(mirror.entries()))),
-                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
-            }
-        }
-    });
-    Ok(told)
+    let views = tokio::time::timeout(Duration::from_secs(connect.timeout), jobs.watch()).await;
+    let views = views.map_err(|_| format!("no endpoint answers within {} s", connect.timeout))?;
+    views.map_err(|e| e.to_string())
 }
 
 /// A job whose output is being streamed.
@@ -251,7 +232,7 @@ pub(super) async fn follow_until_done(
     jobs: &JobClient,
     name: &str,
 ) -> Outcome<i32> {
-    let mut views = watch_views(connect, jobs).await?;
+    let mut views = watch_views(connect, &jobs.for_job(name)).await?;
     let (readers, last_messages) = (BTreeMap::new(), BTreeMap::new());
     let mut shown = JobFollower {
         outputs: OutputClient::new(connect),
@@ -301,7 +282,7 @@ pub(super) async fn follow_until_done(
 pub(super) async fn wait_ended(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> Outcome {
     let begun = Instant::now();
     loop {
-        let view = with_timeout(connect, jobs.view()).await?;
+        let view = with_timeout(connect, jobs.for_job(name).view()).await?;
         if view.jobs.get(name).is_none_or(|known| view.has_ended(&known.record)) {
             return Ok(());
         }

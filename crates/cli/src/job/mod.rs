@@ -27,7 +27,7 @@ pub(crate) use spec_args::parse_seconds;
 use std::path::PathBuf;
 use std::time::Duration;
 pub(crate) use synod_jobs::model::units::parse_bytes;
-use synod_jobs::{Job, JobClient, JobError, QueueShare, agent::shim};
+use synod_jobs::{Job, JobClient, JobError, QueueShare, Scope, agent::shim};
 use synod_supervisor::{note, terminal};
 pub use volume_command::{VolumeArgs, run as run_volume};
 
@@ -108,7 +108,11 @@ enum JobCommand {
     /// Drain a node: move services elsewhere first, let jobs finish, and start no new tasks
     Drain(drain::DrainArgs),
     /// List jobs
-    List,
+    List {
+        /// List only this application's jobs
+        #[arg(long, value_name = "NAME")]
+        application: Option<String>,
+    },
     /// List nodes with their state and their offered and free resources
     Nodes,
     /// Remove a lost or stopped node from `synod job nodes` and from the diagnosis
@@ -166,6 +170,25 @@ enum JobCommand {
     },
 }
 
+impl JobCommand {
+    /// Returns the jobs that the command reads.
+    fn scope(&self) -> Scope {
+        match self {
+            JobCommand::Run { spec, .. } | JobCommand::Plan(spec) => spec.scope(),
+            JobCommand::Status { job }
+            | JobCommand::Logs { job, .. }
+            | JobCommand::Stop { job }
+            | JobCommand::Scale { job, .. }
+            | JobCommand::Revert { job, .. }
+            | JobCommand::Restart { job } => Scope::Job(job.clone()),
+            JobCommand::Nodes | JobCommand::Licence { .. } | JobCommand::Queue { .. } => {
+                Scope::Capacity
+            }
+            _ => Scope::All,
+        }
+    }
+}
+
 impl JobArgs {
     /// Returns whether the command supervises a task or holds resources, and so must survive a
     /// closed stdout.
@@ -207,6 +230,7 @@ impl JobArgs {
             return Ok(());
         }
         let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
+        let jobs = jobs.scoped(self.command.scope());
         match self.command {
             JobCommand::Run { spec, detach, anyway: force } => {
                 let job = submit(&connect, &jobs, *spec, force).await?;
@@ -221,7 +245,8 @@ impl JobArgs {
             }
             JobCommand::Plan(spec) => {
                 let view = with_timeout(&connect, jobs.view()).await?;
-                show::print_plan(&connect, &view, &locality::add_hints(spec.job(&view)?).await);
+                let job = locality::add_hints(spec.job(&view)?).await;
+                show::print_plan(&connect, &job, &with_timeout(&connect, jobs.plan(&job)).await?);
                 Ok(())
             }
             JobCommand::Status { job } => {
@@ -244,10 +269,7 @@ impl JobArgs {
             }
             JobCommand::Restart { job } => deploy::restart(&connect, &jobs, &job).await,
             JobCommand::Drain(args) => args.run(&connect, &jobs).await,
-            JobCommand::List => {
-                show::list(&connect, &with_timeout(&connect, jobs.view()).await?);
-                Ok(())
-            }
+            JobCommand::List { application } => show::list(&connect, &jobs, application).await,
             JobCommand::Hold(args) => args.run(&connect, jobs.client()).await,
             JobCommand::Grants => hold::list(&connect, &jobs.client()).await,
             JobCommand::Nodes => {
@@ -312,7 +334,7 @@ async fn submit(
 /// Runs `synod explain job`, which shows a job's status and why it is waiting.
 pub(crate) async fn explain(connect: &ConnectArgs, name: &str) -> Outcome {
     let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
-    show::print_job(connect, &with_timeout(connect, jobs.view()).await?, name)
+    show::print_job(connect, &with_timeout(connect, jobs.for_job(name).view()).await?, name)
 }
 
 /// Applies the timeout to a call and converts its error to a message.

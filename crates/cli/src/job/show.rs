@@ -2,10 +2,10 @@
 
 use crate::Outcome;
 use crate::client::{ConnectArgs, display_inline};
-use serde_json::{Value, json};
+use serde_json::json;
 use synod_jobs::{
-    Attempt, CustomMetric, Job, JobRecord, JobSnapshot, Rollout, ScalingPolicy, Stored, TaskRecord,
-    now_ms,
+    Attempt, CustomMetric, DEFAULT_APPLICATION, DryRun, Job, JobClient, JobRecord, JobSnapshot,
+    Rollout, ScalingPolicy, explanation_json, now_ms,
 };
 use synod_jobs_placement::Explanation;
 use synod_supervisor::{line, printable};
@@ -46,31 +46,8 @@ pub(super) fn print_submitted(connect: &ConnectArgs, name: &str) {
     }
 }
 
-pub(super) fn reason_json(why: &Explanation) -> Value {
-    let lack = |lack: &synod_jobs_placement::Shortfall| {
-        let (of, missing) = (lack.resource.name(), lack.missing());
-        json!({ "of": of, "needs": lack.needed, "has": lack.available, "missing": missing })
-    };
-    let holder = |holder: &synod_jobs_placement::Holder| json!({ "job": holder.job, "task": holder.task, "ends_ms": holder.ends_ms });
-    let nearest = why.nearest.as_ref().map(|nearest| {
-        json!({
-            "node": nearest.node,
-            "lacks": nearest.shortfalls.iter().map(lack).collect::<Vec<_>>(),
-            "held_by": nearest.holders.iter().map(holder).collect::<Vec<_>>(),
-        })
-    });
-    let reason = |(reason, count): &(synod_jobs_placement::RejectReason, usize)| json!({ "nodes": count, "reason": reason.to_string() });
-    json!({
-        "ever": why.fits_empty, "nearest": nearest, "free_ms": why.free_ms,
-        "nodes": why.reasons.iter().map(reason).collect::<Vec<_>>(),
-        "licences": why.licences.iter().map(lack).collect::<Vec<_>>(),
-        "licences_held_by": why.licence_holders.iter().map(holder).collect::<Vec<_>>(),
-    })
-}
-
 /// Prints where a job would be placed.
-pub(super) fn print_plan(connect: &ConnectArgs, view: &JobSnapshot, job: &Job) {
-    let forecast = view.dry_run(job);
+pub(super) fn print_plan(connect: &ConnectArgs, job: &Job, forecast: &DryRun) {
     if connect.is_json() {
         let placement_json = |(task, node): &(u32, String)| json!({ "task": task, "node": node });
         let victim = |(job, task, node): &(String, u32, String)| json!({ "job": job, "task": task, "node": node });
@@ -80,7 +57,7 @@ pub(super) fn print_plan(connect: &ConnectArgs, view: &JobSnapshot, job: &Job) {
                 "job": job.name,
                 "places": forecast.placements.iter().map(placement_json).collect::<Vec<_>>(),
                 "victims": forecast.victims.iter().map(victim).collect::<Vec<_>>(),
-                "why": forecast.pending_reason.as_ref().map(reason_json),
+                "why": forecast.pending_reason.as_ref().map(explanation_json),
             })
         );
         return;
@@ -119,25 +96,6 @@ pub(super) fn format_earlier_run(job: &JobRecord, run: &Attempt) -> String {
     display_inline(format!("before, at {}{version}: {run} ({ago} s ago)", run.node).as_bytes())
 }
 
-fn job_json(view: &JobSnapshot, known: &Stored<JobRecord>) -> Value {
-    let job = &known.record;
-    let counts = view.task_counts(job);
-    let [waiting, running, done, failed] = counts;
-    let task = |number: u32| {
-        let record: Option<&TaskRecord> = view.task(&job.job.name, number);
-        json!({ "task": number, "record": record })
-    };
-    json!({
-        "job": job.job, "state": JobSnapshot::status_word(job, counts), "submitted_ms": job.submitted_ms,
-        "waiting": waiting, "running": running, "done": done, "failed": failed,
-        "tasks": (0..job.job.count).map(task).collect::<Vec<_>>(),
-        "why": view.explain_pending(known).as_ref().map(reason_json),
-        "rollout": job.job.is_service.then_some(&job.rollout),
-        "open_requests": job.job.scaling.as_ref().and_then(|_| view.in_flight(&job.job.name)),
-        "latency": job.job.scaling.as_ref().and_then(|_| view.latency(&job.job.name)),
-    })
-}
-
 /// Prints a service's current version and the versions it can revert to.
 fn print_versions(
     name: &str,
@@ -170,11 +128,14 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
     let known = view.jobs.get(name);
     let known = known.ok_or_else(|| synod_jobs::JobError::NotFound(name.into()).to_string())?;
     if connect.is_json() {
-        println!("{}", job_json(view, known));
+        println!("{}", view.status_json(known, now_ms()));
         return Ok(());
     }
     let job = &known.record;
     line!("{name}  {}", JobSnapshot::status_word(job, view.task_counts(job)));
+    if job.job.application_name() != DEFAULT_APPLICATION {
+        line!("  application {}", job.job.application_name());
+    }
     match job.job.count {
         1 => line!("  it needs {}", job.job.resources()),
         count => line!("  each of its {count} tasks needs {}", job.job.resources()),
@@ -248,24 +209,36 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
 }
 
 /// Prints one line per job, newest last.
-pub(super) fn list(connect: &ConnectArgs, view: &JobSnapshot) {
-    let mut all: Vec<_> = view.jobs.iter().collect();
-    all.sort_by_key(|(_, known)| known.record.submitted_ms);
-    if connect.is_json() {
-        all.iter().for_each(|(_, known)| println!("{}", job_json(view, known)));
-        return;
+pub(super) async fn list(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    application: Option<String>,
+) -> Outcome {
+    let (mut rows, mut next) = (Vec::new(), Some(String::new()));
+    while let Some(after) = next {
+        let page = jobs.page(after, application.clone(), connect.is_json());
+        let (view, last) = super::with_timeout(connect, page).await?;
+        for (name, stored) in &view.jobs {
+            let counts = view.task_counts(&stored.record);
+            let [waiting, running, done, failed] = counts;
+            let row = if connect.is_json() {
+                view.status_json(stored, now_ms()).to_string()
+            } else {
+                printable(&format!(
+                    "{name:<24} {:<9} {waiting} wait, {running} run, {done} done, {failed} failed",
+                    JobSnapshot::status_word(&stored.record, counts)
+                ))
+            };
+            rows.push((stored.record.submitted_ms, row));
+        }
+        next = last;
     }
-    if all.is_empty() {
+    if rows.is_empty() && !connect.is_json() {
         line!("there are no jobs; `synod job run --command PROGRAM` runs one");
     }
-    for (name, known) in all {
-        let counts = view.task_counts(&known.record);
-        let [waiting, running, done, failed] = counts;
-        line!(
-            "{name:<24} {:<9} {waiting} wait, {running} run, {done} done, {failed} failed",
-            JobSnapshot::status_word(&known.record, counts)
-        );
-    }
+    rows.sort_by_key(|(submitted_ms, _)| *submitted_ms);
+    rows.iter().for_each(|(_, row)| println!("{row}"));
+    Ok(())
 }
 
 #[cfg(test)]

@@ -26,6 +26,10 @@ pub(super) struct JobSpecArgs {
     /// Job name [default: the program's name followed by digits]
     #[arg(long, value_name = "NAME", conflicts_with = "file")]
     name: Option<String>,
+    /// Application that owns the job; its name is put before the job's, and an image runs in its
+    /// network [default: that of the file or of --like, or else default]
+    #[arg(long, value_name = "NAME")]
+    application: Option<String>,
     /// Container image from Synod's registry, such as shop:1.8
     #[arg(long, value_name = "IMAGE", conflicts_with = "file")]
     image: Option<String>,
@@ -273,15 +277,27 @@ pub(super) fn parse_variable(text: &str) -> Result<(String, String), String> {
 }
 
 impl JobSpecArgs {
+    /// Returns what [`JobSpecArgs::job`] needs to see: the nodes, and the service of `--like`.
+    pub fn scope(&self) -> synod_jobs::Scope {
+        synod_jobs::Scope::Job(self.like_name().unwrap_or_default())
+    }
+
+    fn like_name(&self) -> Option<String> {
+        let application = self.application.as_deref().unwrap_or(synod_jobs::DEFAULT_APPLICATION);
+        self.like.as_ref().map(|name| synod_jobs::qualified_name(application, name))
+    }
+
     pub fn job(self, view: &JobSnapshot) -> Outcome<Job> {
-        let like = self.like.as_ref().map(|name| {
-            let known = view.jobs.get(name).filter(|known| known.record.job.is_service);
+        let like = self.like_name().map(|name| {
+            let known = view.jobs.get(&name).filter(|known| known.record.job.is_service);
             known
                 .map(|known| one_off_job(&known.record.job))
-                .ok_or_else(|| deploy::not_a_service(name))
+                .ok_or_else(|| deploy::not_a_service(&name))
         });
         let like = like.transpose()?;
-        let job = match &self.file {
+        let (application, is_like) = (self.application.clone(), like.is_some());
+        let is_unnamed = self.name.is_none();
+        let mut job = match &self.file {
             Some(path) => {
                 let file = jobspec::read(path, false)?;
                 if let Some(host) = file.hosts.first() {
@@ -294,6 +310,13 @@ impl JobSpecArgs {
             }
             None => self.apply_flags(like.unwrap_or_default()),
         };
+        let inherited = is_unnamed.then(|| job.application_name().to_owned());
+        if let Some(application) = application.or(inherited) {
+            job.set_application(&application);
+        }
+        if !is_like {
+            job.isolate_in_application();
+        }
         job.validate()?;
         Ok(job)
     }
@@ -345,6 +368,7 @@ fn one_off_job(service: &Job) -> Job {
         ..synod_jobs::Isolation::default()
     });
     Job {
+        application: service.application.clone(),
         cores_milli,
         memory,
         memory_max,

@@ -43,6 +43,7 @@ pub fn run(VolumeArgs { command, connect }: VolumeArgs) -> Outcome {
         .map_err(|e| format!("cannot start a runtime: {e}"))?;
     runtime.block_on(async {
         let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
+        let jobs = jobs.scoped(synod_jobs::Scope::Volumes);
         let view = with_timeout(&connect, jobs.view()).await?;
         match command {
             VolumeCommand::List => {

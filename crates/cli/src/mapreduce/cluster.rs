@@ -10,8 +10,7 @@ use crate::client::ConnectArgs;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_client::Mirror;
-use synod_jobs::{JobClient, JobConstraint, JobSnapshot, RunEnd, TaskState};
+use synod_jobs::{JobClient, JobConstraint, JobSnapshot, RunEnd, Scope, TaskState};
 use synod_mapreduce::{
     Attempt, FailureCause, JobStatus, Phase, TaskFailure, TaskReport, TaskTracker,
 };
@@ -81,6 +80,8 @@ pub async fn run(
     let (progress, started) = (ProgressPoller::new(connect), Instant::now());
     let mut run =
         ClusterRun { jobs, job, store, tasks, rounds: Vec::new(), screen, progress, started };
+    let first = run.round_job(0, 1).name;
+    run.jobs = run.jobs.scoped(Scope::Prefix(first.trim_end_matches('0').to_owned()));
     let view = loop {
         let view = tokio::time::timeout(within, run.jobs.view()).await.map_err(|_| late())?;
         let view = view.map_err(|e| JobError::Io(e.to_string()))?;
@@ -145,7 +146,7 @@ impl ClusterRun<'_> {
     }
 
     async fn finish(&mut self) -> Result<JobOutcome, JobError> {
-        let mut known = self.jobs.follow();
+        let mut views = self.jobs.watch().await.map_err(|e| JobError::Io(e.to_string()))?;
         let stopped = interrupted();
         tokio::pin!(stopped);
         let (mut busy, mut reported_pending, mut done) = (Instant::now(), false, None);
@@ -165,11 +166,12 @@ impl ClusterRun<'_> {
                 JobStatus::Running => {}
             }
             tokio::select! {
-                _ = known.changed() => batch_updates(&mut known).await,
+                // Let further changes accumulate.
+                _ = views.changed() => tokio::time::sleep(POLL_INTERVAL).await,
                 () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
                 () = &mut stopped => return Ok(JobOutcome::Interrupted),
             }
-            let view = JobSnapshot::from_entries(known.entries());
+            let view = views.borrow_and_update().clone();
             self.collect_outcomes(&view).await;
             self.speculate(&view).await?;
             // While some tasks run, it is normal for the others to wait.
@@ -307,14 +309,6 @@ impl ClusterRun<'_> {
             }
         }
     }
-}
-
-/// Batches updates until the next poll, because each task changes state several times.
-async fn batch_updates(known: &mut Mirror) {
-    let next = Instant::now() + POLL_INTERVAL;
-    // After an error, such as a lost node, retry at the next poll.
-    while let Ok(Ok(())) = tokio::time::timeout_at(next.into(), known.changed()).await {}
-    tokio::time::sleep_until(next.into()).await;
 }
 
 fn other_failure(attempt: &Attempt, error: String) -> TaskFailure {

@@ -31,14 +31,14 @@ const HOST_ONLY_VARIABLES: [&str; 4] = ["HOME", "LANG", "PATH", "TZ"];
 const SIGNAL_EXIT_BASE: i32 = 128;
 
 /// Pins the job's image to its current digest, unless it is already pinned. All tasks then run the
-/// same image even if the tag moves.
-pub(crate) async fn pin_image(client: &Client, mut job: Job) -> Result<Job, JobError> {
+/// same image even if the tag moves. `ca` is a file with the registry's certificate authority.
+pub async fn pin_image(client: &Client, mut job: Job, ca: Option<&Path>) -> Result<Job, JobError> {
     let Some(PinnedImage { name, digest: None }) =
         job.image.take_if(|image| image.digest.is_none())
     else {
         return Ok(job);
     };
-    let registry = Registry::discover(client, "").await.map_err(JobError::Invalid)?;
+    let registry = Registry::discover_with_ca(client, "", ca).await.map_err(JobError::Invalid)?;
     let reference = name.clone();
     let digest = tokio::task::spawn_blocking(move || registry.resolve(&reference)).await;
     let digest = digest.map_err(|e| e.to_string()).and_then(|found| found);

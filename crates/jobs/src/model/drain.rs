@@ -106,6 +106,9 @@ impl JobSnapshot {
 
     /// Why an update in place leaves an old instance running, if the new version has no room.
     pub fn explain_blocked_update(&self, job: &str, now_ms: u64) -> Option<Explanation> {
+        if let Some(found) = &self.obstacles {
+            return found.get(job)?.update.clone();
+        }
         let record = &self.jobs.get(job).filter(|known| self.stops_first(&known.record))?.record;
         let (place, _) = self.grants.iter().find(|(place, grant)| {
             place.1 == job
@@ -120,6 +123,9 @@ impl JobSnapshot {
 
     /// Why an instance of a `once` service keeps running on a drained node, if there is no room elsewhere.
     pub fn explain_blocked_drain(&self, job: &str, now_ms: u64) -> Option<Explanation> {
+        if let Some(found) = &self.obstacles {
+            return found.get(job)?.drain.clone();
+        }
         let (place, _) = self.grants.iter().find(|(place, grant)| {
             place.1 == job
                 && grant.record.stop_reason.is_none()

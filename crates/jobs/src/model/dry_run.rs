@@ -1,10 +1,11 @@
 //! Dry runs of the scheduler, and explanations of why tasks wait.
 
 use crate::{Job, JobRecord, JobSnapshot, Stored};
+use serde::{Deserialize, Serialize};
 use synod_jobs_placement::{Explanation, RunningTask, explain, plan};
 
 /// The result of a scheduling dry run.
-#[derive(Clone, PartialEq, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug, Default)]
 pub struct DryRun {
     /// The tasks that would start now, and their nodes.
     pub placements: Vec<(u32, String)>,
@@ -68,6 +69,9 @@ impl JobSnapshot {
         job: &Stored<JobRecord>,
         now_ms: u64,
     ) -> Option<Explanation> {
+        if let Some(found) = &self.obstacles {
+            return found.get(&job.record.job.name)?.pending.clone();
+        }
         let state = self.cluster_state(now_ms);
         let pending = state.pending.iter().find(|request| request.job == job.record.job.name)?;
         explain(&state, pending)

@@ -15,9 +15,9 @@ pub const QUERY_RESULTS: &str = "synod/job/measured";
 
 const OFFERS: &str = "synod/job/offer/";
 const NODES: &str = "synod/job/node/";
-const JOBS: &str = synod_kv_coordination::JOB_RECORDS;
-const TASKS: &str = "synod/job/task/";
-const GRANTS: &str = "synod/job/grant/";
+pub(crate) const JOBS: &str = synod_kv_coordination::JOB_RECORDS;
+pub(crate) const TASKS: &str = "synod/job/task/";
+pub(crate) const GRANTS: &str = "synod/job/grant/";
 const LICENCES: &str = "synod/job/licence/";
 const QUEUES: &str = "synod/job/queue/";
 const DRAINS: &str = "synod/job/drain/";

@@ -67,6 +67,8 @@ pub struct JobSnapshot {
     pub reservations: BTreeMap<String, Stored<GrantedReservation>>,
     /// Volumes by name and instance number.
     pub volumes: BTreeMap<VolumeKey, Stored<VolumeRecord>>,
+    /// Set if the snapshot holds only some jobs: the obstacles that a node has found for them.
+    pub obstacles: Option<BTreeMap<String, crate::Obstacles>>,
 }
 
 /// The prefix that marks a scheduler request as a reservation. No job name starts with it.
@@ -190,6 +192,7 @@ impl JobSnapshot {
         let medians = self.median_run_ms();
         let running = |((node, job, task), stored): (&GrantKey, &Stored<Grant>)| RunningTask {
             job: job.clone(),
+            application: (self.jobs.get(job)).map_or(String::new(), |stored| stored.record.job.stored_application()),
             task: *task,
             node: node.clone(),
             allocation: stored
@@ -287,6 +290,7 @@ impl JobSnapshot {
         constraints.extend(self.disk_constraint().filter(|_| is_movable));
         PlacementRequest {
             job: job.name.clone(),
+            application: job.stored_application(),
             preferred_nodes: tasks
                 .first()
                 .map(|task| job.locality.preferred_nodes(*task))
@@ -311,6 +315,7 @@ impl JobSnapshot {
         let ask = &stored.record;
         PlacementRequest {
             job: format!("{RESERVATION_PREFIX}{id}"),
+            application: String::new(),
             tasks: vec![0],
             needs: ask.needs.clone(),
             constraints: ask

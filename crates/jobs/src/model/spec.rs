@@ -28,6 +28,9 @@ const COMMAND_BYTES_MAX: usize = 256 << 10;
 pub struct Job {
     /// The job's unique name.
     pub name: String,
+    /// The application that owns a job that is not isolated. See [`Job::application_name`].
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub application: String,
     /// The program and its arguments, run without a shell.
     pub command: Vec<String>,
     /// Environment variables.
@@ -171,6 +174,7 @@ impl Default for Job {
     fn default() -> Job {
         Job {
             name: String::new(),
+            application: String::new(),
             command: Vec::new(),
             env: BTreeMap::new(),
             count: 1,
@@ -217,6 +221,7 @@ impl Job {
     pub fn validate(&self) -> Result<(), String> {
         validate_name("name", &self.name)?;
         validate_name("queue", &self.queue)?;
+        self.validate_application()?;
         if let Some(image) = &self.image {
             image.name.parse::<ImageReference>()?;
             if self.extras.gpus.is_some() {
@@ -351,6 +356,7 @@ impl Job {
             job.constraints.retain(|existing| *existing != supports);
             job.constraints.extend(is_needed.then_some(supports));
         }
+        job.application = if job.isolation.is_some() { String::new() } else { job.stored_application() };
         job.add_isolation_needs();
         job
     }

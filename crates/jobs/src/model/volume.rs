@@ -39,13 +39,16 @@ pub struct VolumeRecord {
     /// Whether a user has asked the node to delete the data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removing: bool,
+    /// The application of the job that created it; empty for the default one.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub application: String,
 }
 
 impl Job {
     /// Returns whether the job has settings that it must never run without, and that an older release
     /// would drop from its record.
     pub(crate) fn needs_v2_record(&self) -> bool {
-        self.needs_volume_support() || self.isolation.is_some()
+        self.needs_volume_support() || self.isolation.is_some() || !self.stored_application().is_empty()
     }
 
     /// Returns whether the job has volumes or a user.
@@ -161,8 +164,8 @@ impl JobSnapshot {
         // Any node may become the scheduler, and an older one would stop the job.
         if let Some(node) = self.nodes_without_volume_support().first() {
             return Err(format!(
-                "volumes, --run-as and isolated containers need every node that takes jobs to be \
-                 upgraded, and {node:?} runs an older release"
+                "applications, volumes, --run-as and isolated containers need every node that takes \
+                 jobs to be upgraded, and {node:?} runs an older release"
             ));
         }
         for mount in &job.volumes {

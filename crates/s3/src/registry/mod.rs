@@ -74,6 +74,18 @@ pub fn is_registry_path(path: &str) -> bool {
     path == "/v2" || path.starts_with("/v2/")
 }
 
+/// Returns the part of the bucket on which a request needs a permission: its repository, or all.
+fn permission_scope(path: &Route) -> String {
+    match path {
+        Route::Tags(name)
+        | Route::Manifest(name, _)
+        | Route::Blob(name, _)
+        | Route::Uploads(name)
+        | Route::Upload(name, _) => format!("{BUCKET}/{name}"),
+        _ => BUCKET.to_owned(),
+    }
+}
+
 /// Handles a registry request.
 pub async fn handle(ctx: Arc<StoreContext>, request: Request) -> S3Result<Response<Body>> {
     let (head, body) = request.into_parts();
@@ -84,7 +96,7 @@ pub async fn handle(ctx: Arc<StoreContext>, request: Request) -> S3Result<Respon
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
         if path != Route::Base {
             let reads = head.method == Method::GET || head.method == Method::HEAD;
-            requester.check_role(&ctx, BUCKET, !reads)?;
+            requester.check_role(&ctx, &permission_scope(&path), !reads)?;
         }
         Ok((requester, path, query))
     };
@@ -95,7 +107,7 @@ pub async fn handle(ctx: Arc<StoreContext>, request: Request) -> S3Result<Respon
             return Err(error);
         }
     };
-    let ctx = requester.restrict(ctx, BUCKET, None);
+    let ctx = requester.restrict(ctx, &permission_scope(&path), None);
     let call = S3Request { ctx, head, query, bucket: BUCKET.into(), key: String::new(), requester };
     let mut response = dispatch(call, path, body).await?;
     response

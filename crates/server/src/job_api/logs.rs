@@ -6,7 +6,9 @@
 //! task output.
 
 use crate::job_agent::{self, OFFSET_HEADER, OUTPUT_PATH};
-use crate::job_api::status::{read_snapshot, requested_job};
+use crate::job_api::access::check_job_access;
+use crate::job_api::replica::Replica;
+use crate::job_api::status::requested_job;
 use crate::job_api::tickets;
 use crate::settings::Settings;
 use futures_util::future::join_all;
@@ -16,8 +18,9 @@ use std::time::Duration;
 use synod_client::{Access, address_of, read_page};
 use synod_http::{Caller, Request, Router, respond};
 use synod_jobs::agent::output::OutputStream;
-use synod_jobs::now_ms;
+use synod_jobs::{Scope, Visibility, now_ms};
 use synod_kv_services::Keyspace;
+use synod_kv_state::KeyPermission;
 use tokio::io::AsyncReadExt;
 
 /// Path of the page; takes `?job=NAME`.
@@ -36,18 +39,22 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace, settings: &Setting
     let authorities = [&settings.trusted_ca_file, &settings.peer_trusted_ca_file];
     let trusting = |file: &std::path::PathBuf| Access::default().with_tls(file, None).ok();
     let access = authorities.into_iter().find_map(trusting).unwrap_or_default();
-    router.route(LOGS_PATH, job_agent::permission, move |request: Request, _: Caller| {
-        let (handle, access, job) =
-            (keyspace.handle().clone(), access.clone(), requested_job(&request));
+    router.route(LOGS_PATH, job_agent::permission, move |request: Request, caller: Caller| {
+        let (replica, access) = (Replica::of(&keyspace), access.clone());
+        let job = requested_job(&request).unwrap_or_default();
         let signer = tickets::TicketSigner::of(&keyspace);
+        let allowed = check_job_access(&keyspace, &caller, &job, None, KeyPermission::Read);
         let sources = move || {
-            let ((view, _), job) = (read_snapshot(&handle)?, job?);
+            let view = replica.view(&Scope::Job(job.clone()), Visibility::All).ok()?;
             let tasks = 0..view.shown_tasks(&view.jobs.get(&job)?.record).min(TASKS_MAX);
             Some(Vec::from_iter(
                 tasks.filter_map(|task| Some((task, view.output_location(&job, task)?))),
             ))
         };
         async move {
+            if let Err(rejection) = allowed {
+                return rejection.to_response();
+            }
             let Ok(Some(sources)) = tokio::task::spawn_blocking(sources).await else {
                 return respond(StatusCode::NOT_FOUND, "text/plain", "there is no such job\n");
             };

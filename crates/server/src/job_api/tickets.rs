@@ -1,7 +1,7 @@
 //! Short-lived tickets for reading a task's output from a worker.
 //!
 //! A worker knows no users, and must not see their passwords. A node issues a ticket to a user who may
-//! read jobs, and the worker has any node verify it. A ticket covers one run of one task, and ends after
+//! read the job, and the worker has any node verify it. A ticket covers one run of one task, and ends after
 //! 30 seconds or with the next change to users or roles.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
@@ -75,7 +75,7 @@ fn is_valid(signer: &TicketSigner, run: &str, ticket: &str, now_ms: u64) -> bool
 
 fn permission(request: &Request) -> RequiredAccess {
     match request.uri().path() {
-        ISSUE_PATH => RequiredAccess::READ_JOBS,
+        ISSUE_PATH => RequiredAccess::User,
         VERIFY_PATH => RequiredAccess::Public,
         _ => RequiredAccess::Root,
     }
@@ -84,9 +84,13 @@ fn permission(request: &Request) -> RequiredAccess {
 /// Registers the issue and verify endpoints.
 pub(crate) fn route(router: &mut Router, keyspace: &Keyspace) {
     let issuer = keyspace.clone();
-    router.route(ISSUE_PATH, permission, move |request: Request, _: Caller| {
-        let signer = TicketSigner::of(&issuer);
-        let ticket = issue(&signer, &query_param(&request, "task"), now_ms());
+    router.route(ISSUE_PATH, permission, move |request: Request, caller: Caller| {
+        // A change to roles after this ends the ticket.
+        let (signer, run) = (TicketSigner::of(&issuer), query_param(&request, "task"));
+        if let Err(rejection) = super::access::check_run_access(&issuer, &caller, &run) {
+            return std::future::ready(rejection.to_response());
+        }
+        let ticket = issue(&signer, &run, now_ms());
         std::future::ready(match ticket {
             Some(ticket) => respond(StatusCode::OK, "text/plain", ticket),
             None if signer.has_users => {

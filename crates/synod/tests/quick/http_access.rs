@@ -77,6 +77,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("DELETE", "/metrics/job/a", "push"),
     ("GET", "/synod/job/output?task=a.0.1", "jobs"),
     ("GET", "/synod/job/ticket?task=a.0.1", "jobs"),
+    ("POST", "/synod/v1/job/ping", "*"),
     ("GET", "/synod/job/relay-secret", "jobs"),
     ("GET", "/synod/jobs", "jobs"),
     ("GET", "/synod/job/logs?job=a", "jobs"),

@@ -1,0 +1,124 @@
+//! `synod role grant-application` and `revoke-application`: the permissions that limit a role to one
+//! application.
+
+use super::ConnectArgs;
+use crate::Outcome;
+use clap::Args;
+use synod_api_proto::authpb::{Permission, permission::Type};
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::auth_client::AuthClient;
+use synod_client::Connection;
+use synod_jobs::{DEFAULT_APPLICATION, ImageReference};
+use synod_jobs_placement::validate_name;
+use synod_kv_coordination::{file::FILES, prefix_range};
+use synod_proxy::{ROUTES, route_key};
+use synod_server::job_api::access::{
+    application_prefix, host_key, image_prefix, jobs_key, unconfined_key,
+};
+
+/// Arguments of `synod role grant-application`.
+#[derive(Args)]
+pub(super) struct GrantApplicationArgs {
+    /// Role name; the role is added if it does not exist
+    pub role: String,
+    /// Application name
+    pub application: String,
+    /// Let the role route this host's requests to the application
+    #[arg(long = "host", value_name = "HOST")]
+    hosts: Vec<String>,
+    /// Let the role run the images of this shared repository, such as postgres
+    #[arg(long = "image", value_name = "REPOSITORY")]
+    images: Vec<String>,
+    /// Let the role run programs outside isolated containers. These can read the worker's
+    /// credentials, and so reach every application
+    #[arg(long)]
+    unconfined: bool,
+    /// Let the role only see the application's jobs, logs and images, and not its secret files
+    #[arg(long, conflicts_with_all = ["hosts", "unconfined"])]
+    read_only: bool,
+}
+
+fn on_key(key: String, kind: Type) -> Permission {
+    Permission { perm_type: kind.into(), key: key.into(), ..Permission::default() }
+}
+
+fn on_prefix(prefix: String, kind: Type) -> Permission {
+    let range_end = prefix_range(prefix.as_bytes()).end.to_vec().into();
+    Permission { range_end, ..on_key(prefix, kind) }
+}
+
+fn files_prefix(application: &str) -> String {
+    format!("{FILES}{application}/")
+}
+
+impl GrantApplicationArgs {
+    fn permissions(&self) -> Outcome<Vec<Permission>> {
+        let application = &self.application;
+        validate_name("application", application)?;
+        if application == DEFAULT_APPLICATION {
+            return Err("a role cannot be limited to the default application".into());
+        }
+        let kind = if self.read_only { Type::Read } else { Type::Readwrite };
+        let mut all = Vec::new();
+        // A later permission on the same keys replaces an earlier one.
+        for image in &self.images {
+            let reference: ImageReference = image.parse()?;
+            all.push(on_prefix(image_prefix(&reference.name), Type::Read));
+        }
+        all.push(on_prefix(image_prefix(application), kind));
+        if !self.read_only {
+            all.push(on_prefix(files_prefix(application), kind));
+            // Creating the first file creates its directory.
+            all.push(on_key(format!("{FILES}{application}"), kind));
+        }
+        for host in &self.hosts {
+            let key = route_key(host)?;
+            let name = &key[ROUTES.len()..];
+            if name.contains('/') {
+                return Err(format!("--host {host}: give a host name without a path"));
+            }
+            all.push(on_key(host_key(application, name), kind));
+        }
+        all.extend(self.unconfined.then(|| on_key(unconfined_key(application), kind)));
+        all.push(on_key(jobs_key(application), kind));
+        Ok(all)
+    }
+
+    pub(super) async fn grant(&self, c: &ConnectArgs, auth: &mut AuthClient<Connection>) -> Outcome {
+        let permissions = self.permissions()?;
+        if !c.call(auth.role_list(pb::AuthRoleListRequest {})).await?.roles.contains(&self.role) {
+            c.call(auth.role_add(pb::AuthRoleAddRequest { name: self.role.clone() })).await?;
+        }
+        for permission in permissions {
+            let (name, perm) = (self.role.clone(), Some(permission));
+            c.call(auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name, perm }))
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+/// Revokes a role's permissions on an application. Those on shared images stay.
+pub(super) async fn revoke(
+    c: &ConnectArgs,
+    auth: &mut AuthClient<Connection>,
+    role: &str,
+    application: &str,
+) -> Outcome {
+    let prefixes =
+        [application_prefix(application), files_prefix(application), image_prefix(application)];
+    let directory = format!("{FILES}{application}");
+    let mut granted = c.call(auth.role_get(pb::AuthRoleGetRequest { role: role.into() })).await?.perm;
+    granted.retain(|permission| {
+        permission.key[..] == *directory.as_bytes()
+            || prefixes.iter().any(|prefix| permission.key.starts_with(prefix.as_bytes()))
+    });
+    if granted.is_empty() {
+        return Err(format!("role {role:?} has no permission on application {application:?}"));
+    }
+    for Permission { key, range_end, .. } in granted {
+        let revoke = pb::AuthRoleRevokePermissionRequest { role: role.into(), key, range_end };
+        c.call(auth.role_revoke_permission(revoke)).await?;
+    }
+    Ok(())
+}

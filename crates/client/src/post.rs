@@ -1,0 +1,68 @@
+//! JSON requests over the client's connections, for APIs that are not gRPC.
+
+use crate::{Client, Connection, Error};
+use bytes::Bytes;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::time::Duration;
+use tonic::codegen::{Body, http};
+use tonic::{Response, Status};
+use tower::ServiceExt;
+
+/// Maximum size of a response, bytes.
+const RESPONSE_BYTES_MAX: usize = 1 << 30;
+
+/// A node's response to a JSON request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Reply {
+    /// The HTTP status. It is never 503, which becomes [`Error::Unavailable`].
+    pub status: u16,
+    /// The body.
+    pub body: Bytes,
+}
+
+async fn post(connection: Connection, path: &str, json: &str) -> Result<Response<Reply>, Status> {
+    let request = http::Request::post(path)
+        .version(http::Version::HTTP_2)
+        .header(http::header::CONTENT_TYPE, "application/json")
+        .body(tonic::body::Body::new(json.to_owned()))
+        .map_err(|e| Status::invalid_argument(e.to_string()))?;
+    let response =
+        connection.oneshot(request).await.map_err(|e| Status::from_error(Box::new(e)))?;
+    let status = response.status();
+    let (mut frames, mut body) = (pin!(response.into_body()), Vec::<u8>::new());
+    while let Some(frame) = poll_fn(|context| frames.as_mut().poll_frame(context)).await {
+        if let Ok(data) = frame?.into_data() {
+            body.extend_from_slice(&data);
+        }
+        if body.len() > RESPONSE_BYTES_MAX {
+            return Err(Status::resource_exhausted("the response is too large"));
+        }
+    }
+    if status == http::StatusCode::SERVICE_UNAVAILABLE {
+        return Err(Status::unavailable(String::from_utf8_lossy(&body).trim()));
+    }
+    Ok(Response::new(Reply { status: status.as_u16(), body: body.into() }))
+}
+
+impl Client {
+    /// Sends a request that may be repeated, and tries other endpoints until one responds.
+    pub async fn post_with_retry(&self, path: &str, json: &str) -> Result<Reply, Error> {
+        self.call_with_retry(|connection| post(connection, path, json)).await
+    }
+
+    /// Sends a request once. After [`Error::Unavailable`] its outcome is unknown, and the next
+    /// request goes to another endpoint.
+    pub async fn post_once(
+        &self,
+        path: &str,
+        json: &str,
+        timeout: Duration,
+    ) -> Result<Reply, Error> {
+        let call = |connection| async move {
+            let reply = tokio::time::timeout(timeout, post(connection, path, json)).await;
+            reply.unwrap_or_else(|_| Err(Status::unavailable("the request timed out")))
+        };
+        self.call_once(call).await
+    }
+}

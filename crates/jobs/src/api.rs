@@ -1,0 +1,139 @@
+//! The messages of the job API, which the nodes serve as JSON over HTTP.
+
+use crate::{Entries, JobError, JobSnapshot, Obstacles, Scope};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use synod_client::Entry;
+
+/// The path of the API. The method's name follows.
+pub const JOB_API_PATH: &str = "/synod/v1/job/";
+/// The longest that a request waits for a change, ms.
+pub const WAIT_MS_MAX: u64 = 10_000;
+
+/// A request for the keys of a scope.
+#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[serde(default, deny_unknown_fields)]
+pub struct ReadRequest {
+    /// The jobs.
+    pub scope: Scope,
+    /// Values that are unchanged since this revision are left out.
+    pub since: i64,
+    /// The fingerprint of the previous response. The node waits while it is current.
+    pub fingerprint: Option<String>,
+    /// How long the node waits, ms.
+    pub wait_ms: u64,
+    /// Whether to find the jobs' obstacles. A wait that ends with a change finds none.
+    pub explain: bool,
+}
+
+/// A key of a scope.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+pub struct ReadEntry {
+    /// The key.
+    pub key: String,
+    /// The value, unless the caller has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub value: Option<String>,
+    /// The key's create revision.
+    pub created: i64,
+    /// The revision of its last write.
+    pub modified: i64,
+    /// The session that it is bound to, or 0.
+    pub session: i64,
+}
+
+/// The keys of a scope at one revision.
+#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+pub struct ReadResponse {
+    /// The revision.
+    pub revision: i64,
+    /// Changes whenever the keys do.
+    pub fingerprint: String,
+    /// All keys of the scope.
+    pub entries: Vec<ReadEntry>,
+    /// The obstacles of jobs, by name.
+    pub obstacles: BTreeMap<String, Obstacles>,
+}
+
+impl ReadEntry {
+    /// Converts a key, without its value if that is unchanged since the revision `since`.
+    pub fn new(key: &[u8], entry: &Entry, since: i64) -> ReadEntry {
+        let Entry { created, modified, session, .. } = *entry;
+        let value = (modified > since).then(|| String::from_utf8_lossy(&entry.value).into_owned());
+        let key = String::from_utf8_lossy(key).into_owned();
+        ReadEntry { key, value, created, modified, session }
+    }
+}
+
+impl ReadResponse {
+    /// Returns the keys, with the missing values taken from `known`, or `None` if that lacks one.
+    pub(crate) fn complete(&self, known: &Entries) -> Option<Entries> {
+        let mut all = Entries::new();
+        for ReadEntry { key, value, created, modified, session } in &self.entries {
+            let (created, modified, session) = (*created, *modified, *session);
+            let entry = match value {
+                Some(value) => Entry { value: value.clone().into(), created, modified, session },
+                None => known.get(key.as_bytes()).filter(|old| old.modified == modified)?.clone(),
+            };
+            all.insert(key.clone().into(), entry);
+        }
+        Some(all)
+    }
+
+    /// Builds the snapshot from the completed keys.
+    pub(crate) fn into_snapshot(self, entries: &Entries) -> JobSnapshot {
+        let mut view = JobSnapshot::from_entries(entries);
+        view.obstacles = Some(self.obstacles);
+        view
+    }
+}
+
+/// The response to a change.
+#[derive(Serialize, Deserialize, Clone, Copy, Debug)]
+pub struct ChangeResponse {
+    /// The service's version, or 0.
+    pub version: u64,
+}
+
+/// The body of an error response.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+pub struct ErrorResponse {
+    /// The gRPC status code, as in the errors of the JSON gateway.
+    pub code: u8,
+    /// The message for the user.
+    pub message: String,
+    /// The kind of error.
+    pub kind: String,
+    /// The job's name or the reason, depending on the kind.
+    pub detail: String,
+}
+
+impl ErrorResponse {
+    /// Returns the HTTP status and the body for an error.
+    pub fn new(error: &JobError) -> (u16, ErrorResponse) {
+        let message = error.to_string();
+        let (status, code, kind, detail) = match error {
+            JobError::StillActive(name) => (409, 6, "still_active", name),
+            JobError::Stopping(name) => (409, 9, "stopping", name),
+            JobError::Contended(name) => (409, 10, "contended", name),
+            JobError::NotFound(name) => (404, 5, "not_found", name),
+            JobError::Denied(why) => (403, 7, "denied", why),
+            JobError::Invalid(_) | JobError::Cluster(_) => (400, 3, "invalid", &message),
+        };
+        let detail = detail.clone();
+        (status, ErrorResponse { code, message, kind: kind.into(), detail })
+    }
+}
+
+impl From<ErrorResponse> for JobError {
+    fn from(ErrorResponse { message, kind, detail, .. }: ErrorResponse) -> JobError {
+        match &*kind {
+            "still_active" => JobError::StillActive(detail),
+            "stopping" => JobError::Stopping(detail),
+            "contended" => JobError::Contended(detail),
+            "not_found" => JobError::NotFound(detail),
+            "denied" => JobError::Denied(detail),
+            _ => JobError::Invalid(message),
+        }
+    }
+}

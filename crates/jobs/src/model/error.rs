@@ -1,0 +1,55 @@
+//! The errors of requests about jobs.
+
+use std::fmt;
+use synod_client::Error;
+
+/// An error from the jobs API.
+#[derive(Debug)]
+pub enum JobError {
+    /// The job or request is invalid.
+    Invalid(String),
+    /// A job with this name is still active.
+    StillActive(String),
+    /// The job is stopping.
+    Stopping(String),
+    /// There is no job of this name.
+    NotFound(String),
+    /// Every attempt conflicted with a concurrent change.
+    Contended(String),
+    /// The caller's roles do not allow the request, for this reason.
+    Denied(String),
+    /// The request to the cluster failed.
+    Cluster(Error),
+}
+
+impl fmt::Display for JobError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            JobError::Invalid(why) => write!(f, "{why}"),
+            JobError::StillActive(name) => write!(
+                f,
+                "job {name:?} has not ended; stop it first (`synod job stop {name}`) or use \
+                 another name"
+            ),
+            JobError::Stopping(name) => {
+                write!(f, "job {name:?} is being stopped: try again in a few seconds")
+            }
+            JobError::NotFound(name) => {
+                write!(f, "there is no job {name:?} (`synod job list` shows all)")
+            }
+            JobError::Contended(name) => {
+                write!(f, "job {name:?} was changed concurrently; try again")
+            }
+            JobError::Denied(why) => write!(f, "permission denied: {why}"),
+            JobError::Cluster(e) => write!(f, "{e}"),
+        }
+    }
+}
+
+impl std::error::Error for JobError {}
+
+impl From<Error> for JobError {
+    fn from(e: Error) -> JobError {
+        JobError::Cluster(e)
+    }
+}

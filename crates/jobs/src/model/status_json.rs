@@ -1,0 +1,51 @@
+//! The status of a job as JSON, which the command line prints and the job API returns.
+
+use crate::{JobRecord, JobSnapshot, Stored, TaskRecord};
+use serde_json::{Value, json};
+use synod_jobs_placement::{Explanation, Holder, RejectReason, Shortfall};
+
+/// Returns the reason why tasks wait, as `--output json` prints it.
+pub fn explanation_json(why: &Explanation) -> Value {
+    let lack = |lack: &Shortfall| {
+        let (of, missing) = (lack.resource.name(), lack.missing());
+        json!({ "of": of, "needs": lack.needed, "has": lack.available, "missing": missing })
+    };
+    let holder = |holder: &Holder| json!({ "job": holder.job, "task": holder.task, "ends_ms": holder.ends_ms });
+    let nearest = why.nearest.as_ref().map(|nearest| {
+        json!({
+            "node": nearest.node,
+            "lacks": nearest.shortfalls.iter().map(lack).collect::<Vec<_>>(),
+            "held_by": nearest.holders.iter().map(holder).collect::<Vec<_>>(),
+        })
+    });
+    let reason = |(reason, count): &(RejectReason, usize)| json!({ "nodes": count, "reason": reason.to_string() });
+    json!({
+        "ever": why.fits_empty, "nearest": nearest, "free_ms": why.free_ms,
+        "nodes": why.reasons.iter().map(reason).collect::<Vec<_>>(),
+        "licences": why.licences.iter().map(lack).collect::<Vec<_>>(),
+        "licences_held_by": why.licence_holders.iter().map(holder).collect::<Vec<_>>(),
+    })
+}
+
+impl JobSnapshot {
+    /// Returns a job and its tasks, as `synod job status --output json` prints them.
+    pub fn status_json(&self, known: &Stored<JobRecord>, now_ms: u64) -> Value {
+        let job = &known.record;
+        let counts = self.task_counts(job);
+        let [waiting, running, done, failed] = counts;
+        let task = |number: u32| {
+            let record: Option<&TaskRecord> = self.task(&job.job.name, number);
+            json!({ "task": number, "record": record })
+        };
+        json!({
+            "job": job.job, "application": job.job.application_name(),
+            "state": JobSnapshot::status_word(job, counts), "submitted_ms": job.submitted_ms,
+            "waiting": waiting, "running": running, "done": done, "failed": failed,
+            "tasks": (0..job.job.count).map(task).collect::<Vec<_>>(),
+            "why": self.explain_pending_at(known, now_ms).as_ref().map(explanation_json),
+            "rollout": job.job.is_service.then_some(&job.rollout),
+            "open_requests": job.job.scaling.as_ref().and_then(|_| self.in_flight(&job.job.name)),
+            "latency": job.job.scaling.as_ref().and_then(|_| self.latency(&job.job.name)),
+        })
+    }
+}

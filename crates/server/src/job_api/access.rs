@@ -1,0 +1,288 @@
+//! What a caller may do with jobs.
+//!
+//! A permission on the job keys covers all applications, and lets its holder write any record
+//! directly, so the job API checks nothing more for it. A role that is limited to an application has
+//! no such permission. It has placeholder keys instead, and the node writes on its behalf.
+
+use std::collections::BTreeSet;
+use synod_http::{Caller, Rejection};
+use synod_jobs::{
+    DEFAULT_APPLICATION, ImageReference, Job, JobChange, JobError, JobSnapshot, Scope, Visibility,
+    is_named_after,
+};
+use synod_kv_coordination::txn::single_key;
+use synod_kv_coordination::{
+    AuthAction, ErrorCode, JOB_RECORDS, JOBS, Principal, RequiredAccess, ResourcePolicy,
+    check_access, file::FilePath, key_of_file, prefix_range,
+};
+use synod_kv_services::{Keyspace, audit};
+use synod_kv_state::{AuthStore, KeyPermission, KeyRange};
+
+/// The prefix of the placeholder keys of applications.
+const APPLICATIONS: &str = "synod/application/";
+
+/// Returns the prefix of an application's placeholder keys.
+pub fn application_prefix(application: &str) -> String {
+    format!("{APPLICATIONS}{application}/")
+}
+
+/// Returns the key that stands for an application's jobs, logs and volumes.
+pub fn jobs_key(application: &str) -> String {
+    application_prefix(application) + "jobs"
+}
+
+/// Returns the key that lets an application run programs outside isolated containers.
+pub fn unconfined_key(application: &str) -> String {
+    application_prefix(application) + "unconfined"
+}
+
+/// Returns the key that lets an application route the requests for a host.
+pub fn host_key(application: &str, host: &str) -> String {
+    format!("{}host/{host}", application_prefix(application))
+}
+
+/// Returns the prefix that stands for an image repository and those below it.
+pub fn image_prefix(repository: &str) -> String {
+    format!("synod/s3/{}/{repository}/", synod_s3::IMAGES)
+}
+
+fn denied(why: String) -> Result<(), JobError> {
+    Err(JobError::Denied(why))
+}
+
+/// A caller's permissions at one revision of the users and roles.
+#[derive(Clone, Copy)]
+pub(crate) struct Rights<'a> {
+    pub users: &'a AuthStore,
+    pub principal: &'a Principal,
+}
+
+impl Rights<'_> {
+    fn allows(&self, action: AuthAction<'_>) -> bool {
+        check_access(self.users, self.principal, action, ResourcePolicy::Abstains).is_ok()
+    }
+
+    fn has(&self, range: &KeyRange, permission: KeyPermission) -> bool {
+        self.allows(AuthAction::Keys(range, permission))
+    }
+
+    /// Returns whether the caller has a permission on an application's jobs.
+    pub fn has_application(&self, application: &str, permission: KeyPermission) -> bool {
+        application != DEFAULT_APPLICATION
+            && self.has(&single_key(jobs_key(application)), permission)
+    }
+
+    /// Returns whether the caller may route a host's requests to an application.
+    pub fn has_host(&self, application: &str, host: &str) -> bool {
+        self.has_application(application, KeyPermission::Write)
+            && self.has(&single_key(host_key(application, host)), KeyPermission::Write)
+    }
+
+    /// Calls `work` with the applications that the caller may see. Fails if there are none.
+    pub fn with_visibility<T>(
+        &self,
+        work: impl FnOnce(Visibility<'_>) -> Result<T, JobError>,
+    ) -> Result<T, JobError> {
+        if self.has(&prefix_range(JOBS.as_bytes()), KeyPermission::Read) {
+            return work(Visibility::All);
+        }
+        let placeholders = prefix_range(APPLICATIONS.as_bytes());
+        if !self.allows(AuthAction::AnyKey(&placeholders, KeyPermission::Read)) {
+            let why = format!("no role of the user has an application, or READ on the prefix {JOBS}");
+            return Err(JobError::Denied(why));
+        }
+        work(Visibility::Applications(&|name: &str| self.has_application(name, KeyPermission::Read)))
+    }
+
+    /// Returns whether the caller may write the key that a change is about.
+    pub fn writes_directly(&self, change: &JobChange) -> bool {
+        let key = match change {
+            JobChange::RemoveVolume { volume, instance, .. } => {
+                format!("{JOBS}volume/{volume}/{instance}")
+            }
+            _ => format!("{JOB_RECORDS}{}", change.name()),
+        };
+        self.has(&single_key(key), KeyPermission::Write)
+    }
+
+    /// Returns the application for which a name is set aside. Among the applications that roles
+    /// have, the longest match wins, so that `shop` cannot take the names of `shop-eu`.
+    pub fn owner_of_name(&self, name: &str) -> Option<String> {
+        let grants = self.users.roles.values().flatten();
+        let keys = grants.filter_map(|grant| std::str::from_utf8(&grant.range.key).ok());
+        let all: BTreeSet<&str> =
+            keys.filter_map(|key| key.strip_prefix(APPLICATIONS)?.split('/').next()).collect();
+        let matching = all.into_iter().filter(|application| is_named_after(application, name));
+        matching.max_by_key(|application| application.len()).map(str::to_owned)
+    }
+
+    fn check_name(&self, application: &str, what: &str, name: &str) -> Result<(), JobError> {
+        if !is_named_after(application, name) {
+            return denied(format!("{what} {name:?}: the name must start with \"{application}-\""));
+        }
+        if self.owner_of_name(name).is_some_and(|owner| owner.len() > application.len()) {
+            return denied(format!("{what} {name:?}: the name belongs to another application"));
+        }
+        Ok(())
+    }
+
+    fn check_owner(&self, what: &str, name: &str, owner: &str) -> Result<(), JobError> {
+        if self.has_application(owner, KeyPermission::Write) {
+            return Ok(());
+        }
+        denied(format!("no role of the user may change the application of {what} {name:?}"))
+    }
+
+    /// Checks that a caller who is limited to applications may make a change. `view` holds the
+    /// change's scope.
+    pub fn check_change(&self, view: &JobSnapshot, change: &JobChange) -> Result<(), JobError> {
+        let name = change.name();
+        let owner = match change {
+            JobChange::Submit { job, .. } | JobChange::Deploy { job, .. } => {
+                return self.check_job(view, job);
+            }
+            JobChange::RemoveVolume { instance, .. } => {
+                let stored = view.volumes.get(&(name.to_owned(), *instance));
+                let owner = stored.map(|stored| stored.record.application_name());
+                return owner.map_or(Ok(()), |owner| self.check_owner("volume", name, owner));
+            }
+            _ => view.jobs.get(name).map(|stored| stored.record.job.application_name()),
+        };
+        match owner {
+            Some(owner) => self.check_owner("job", name, owner),
+            None => self.with_visibility(|_| Err(JobError::NotFound(name.into()))),
+        }
+    }
+
+    /// Checks that a caller who is limited to applications may store a spec.
+    pub fn check_job(&self, view: &JobSnapshot, job: &Job) -> Result<(), JobError> {
+        let application = job.application_name();
+        if !self.has_application(application, KeyPermission::Write) {
+            return denied(format!(
+                "no role of the user may change the jobs of application {application:?}; \
+                 --application NAME chooses another"
+            ));
+        }
+        let current = view.jobs.get(&job.name).map(|stored| &stored.record);
+        if current.is_some_and(|current| current.job.application_name() != application) {
+            return denied(format!("job {:?} belongs to another application", job.name));
+        }
+        let query = |job: &Job| Some(job.scaling.as_ref()?.metric.as_ref()?.query.clone());
+        let is_new_query = query(job) != current.and_then(|current| query(&current.job));
+        if is_new_query
+            && query(job).is_some()
+            && !self.allows(AuthAction::Call(RequiredAccess::READ_SERIES))
+        {
+            return denied("scaling by a query needs READ on synod/api/series".into());
+        }
+        // A team may restart and resize what an administrator has deployed for it.
+        let is_size = |field: &String| field == "count" || field == "scaling";
+        if current.is_some_and(|current| current.changed_fields(job).iter().all(is_size)) {
+            return Ok(());
+        }
+        if current.is_none() {
+            self.check_name(application, "job", &job.name)?;
+        }
+        self.check_scheduling(job)?;
+        self.check_inputs(job)?;
+        job.volumes.iter().try_for_each(|mount| {
+            let records = view.volumes.iter().filter(|((name, _), _)| *name == mount.name);
+            let owners: BTreeSet<&str> = records.map(|(_, v)| v.record.application_name()).collect();
+            if owners.is_empty() {
+                self.check_name(application, "volume", &mount.name)
+            } else if owners.iter().all(|owner| *owner == application) {
+                Ok(())
+            } else {
+                denied(format!("volume {:?} belongs to another application", mount.name))
+            }
+        })
+    }
+
+    fn check_scheduling(&self, job: &Job) -> Result<(), JobError> {
+        let (application, default) = (job.application_name(), Job::default());
+        if job.queue != application && (job.queue != default.queue || job.priority > default.priority)
+        {
+            return denied(format!(
+                "application {application:?} may use the queue {:?} up to priority {}, and its own \
+                 queue (--queue {application}) with any priority",
+                default.queue, default.priority
+            ));
+        }
+        // Any other program can read the worker's credentials and its neighbours' data.
+        let unconfined = single_key(unconfined_key(application));
+        if job.isolation.is_none() && !self.has(&unconfined, KeyPermission::Write) {
+            return denied(format!(
+                "application {application:?} may run only isolated containers: use --image, or ask \
+                 for `synod role grant-application --unconfined`"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks that the caller may read an image.
+    pub fn check_image(&self, name: &str) -> Result<(), JobError> {
+        let reference: ImageReference = name.parse().map_err(JobError::Invalid)?;
+        let prefix = image_prefix(&reference.name);
+        if self.has(&prefix_range(prefix.as_bytes()), KeyPermission::Read) {
+            return Ok(());
+        }
+        denied(format!("image {name:?} needs READ on the prefix {prefix}"))
+    }
+
+    /// Checks that the caller may read what the worker reads for the job.
+    fn check_inputs(&self, job: &Job) -> Result<(), JobError> {
+        for file in job.env_from.values() {
+            let path = file.parse::<FilePath>().ok();
+            if !path.is_some_and(|path| self.has(&key_of_file(&path), KeyPermission::Read)) {
+                return denied(format!("no role of the user may read the file {file:?}"));
+            }
+        }
+        job.image.as_ref().map_or(Ok(()), |image| self.check_image(&image.name))
+    }
+}
+
+/// Checks that the caller has a permission on a job: READ to see it and its output, and WRITE to
+/// control it. With a run's fencing token, the run must also be this job's, and not that of an
+/// earlier job of the same name.
+pub(crate) fn check_job_access(
+    keyspace: &Keyspace,
+    caller: &Caller,
+    name: &str,
+    token: Option<i64>,
+    permission: KeyPermission,
+) -> Result<(), Rejection> {
+    let users = keyspace.users();
+    let rights = Rights { users: &users, principal: &caller.identity };
+    if rights.allows(AuthAction::Call(RequiredAccess::Api(JOBS, permission))) {
+        return Ok(());
+    }
+    let replica = super::replica::Replica::of(keyspace);
+    let view = replica.view(&Scope::Job(name.into()), Visibility::All).unwrap_or_default();
+    let is_allowed = view.jobs.get(name).is_some_and(|stored| {
+        rights.has_application(stored.record.job.application_name(), permission)
+            && token.is_none_or(|token| token > stored.created)
+    });
+    if is_allowed {
+        return Ok(());
+    }
+    log_denied(caller, "JobAccess", name);
+    Err(Rejection(ErrorCode::PermissionDenied, "etcdserver: permission denied".into()))
+}
+
+/// Checks that the caller may read the output of a run, `JOB.NUMBER.TOKEN`.
+pub(crate) fn check_run_access(
+    keyspace: &Keyspace,
+    caller: &Caller,
+    run: &str,
+) -> Result<(), Rejection> {
+    let mut parts = run.rsplitn(3, '.');
+    let token = parts.next().and_then(|token| token.parse().ok()).unwrap_or(0);
+    let job = parts.nth(1).unwrap_or_default();
+    check_job_access(keyspace, caller, job, Some(token), KeyPermission::Read)
+}
+
+/// Writes a refusal to the audit log.
+pub(super) fn log_denied(caller: &Caller, method: &str, name: &str) {
+    let (who, address) = (&caller.identity, Some(caller.address.ip()));
+    audit::log_rejected(who, address, method, name.as_bytes(), "PermissionDenied");
+}

@@ -1,0 +1,167 @@
+//! The job API's methods that read.
+
+use super::service::JobApi;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::Duration;
+use synod_http::Caller;
+use synod_jobs::api::{ReadEntry, ReadRequest, ReadResponse, WAIT_MS_MAX};
+use synod_jobs::{Entries, Job, JobError, JobSnapshot, PAGE_JOBS_MAX, Scope, Visibility, now_ms};
+use tokio::time::Instant;
+
+/// The least time between two looks at a scope while other keys change.
+const LOOK_INTERVAL: Duration = Duration::from_millis(25);
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct GetRequest {
+    name: String,
+    #[serde(default)]
+    fingerprint: Option<String>,
+    #[serde(default)]
+    wait_ms: u64,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct ListRequest {
+    after: String,
+    application: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct PlanRequest {
+    job: Job,
+}
+
+fn fingerprint(entries: &Entries) -> String {
+    let mut hasher = DefaultHasher::new();
+    entries.iter().for_each(|(key, entry)| (key, entry.modified).hash(&mut hasher));
+    format!("{:016x}", hasher.finish())
+}
+
+impl JobApi {
+    /// Waits while a scope has the fingerprint `seen`. Returns whether it has changed.
+    async fn wait_for_change(
+        &self,
+        scope: &Scope,
+        seen: Option<&String>,
+        wait_ms: u64,
+        caller: &Caller,
+    ) -> Result<bool, JobError> {
+        let Some(seen) = seen else { return Ok(false) };
+        let deadline = Instant::now() + Duration::from_millis(wait_ms.min(WAIT_MS_MAX));
+        let mut changes = self.keyspace.changes();
+        loop {
+            changes.mark_unchanged();
+            let (scope, started) = (scope.clone(), Instant::now());
+            let current = self.with_state(caller, move |replica, rights| {
+                rights.with_visibility(|sees| Ok(fingerprint(&replica.select(&scope, sees)?)))
+            });
+            if current.await? != *seen {
+                return Ok(true);
+            }
+            // A large scope is looked at less often.
+            tokio::time::sleep(LOOK_INTERVAL.max(started.elapsed())).await;
+            let changed = tokio::time::timeout_at(deadline, changes.changed()).await;
+            if !matches!(changed, Ok(Ok(()))) || Instant::now() >= deadline {
+                return Ok(false);
+            }
+        }
+    }
+
+    /// Returns the keys of a scope, from which the command line builds its snapshot.
+    pub(super) async fn read(
+        &self,
+        request: ReadRequest,
+        caller: &Caller,
+    ) -> Result<ReadResponse, JobError> {
+        let ReadRequest { scope, since, fingerprint: seen, wait_ms, explain } = request;
+        let has_changed = self.wait_for_change(&scope, seen.as_ref(), wait_ms, caller).await?;
+        let read = self.with_state(caller, move |replica, rights| {
+            rights.with_visibility(|visibility| {
+                let entries = replica.select(&scope, visibility)?;
+                let obstacles = if explain && !has_changed {
+                    replica.obstacles(&JobSnapshot::from_entries(&entries), visibility)?
+                } else {
+                    Default::default()
+                };
+                Ok(ReadResponse {
+                    revision: replica.revision,
+                    fingerprint: fingerprint(&entries),
+                    entries: entries.iter().map(|(k, v)| ReadEntry::new(k, v, since)).collect(),
+                    obstacles,
+                })
+            })
+        });
+        read.await
+    }
+
+    /// Returns a job's status. With a fingerprint, first waits until that is out of date.
+    pub(super) async fn get(&self, request: GetRequest, caller: &Caller) -> Result<Value, JobError> {
+        let GetRequest { name, fingerprint: seen, wait_ms } = request;
+        let scope = Scope::Job(name.clone());
+        let has_changed = self.wait_for_change(&scope, seen.as_ref(), wait_ms, caller).await?;
+        let get = self.with_state(caller, move |replica, rights| {
+            rights.with_visibility(|visibility| {
+                let entries = replica.select(&scope, visibility)?;
+                let mut view = JobSnapshot::from_entries(&entries);
+                view.obstacles = Some(if has_changed {
+                    Default::default()
+                } else {
+                    replica.obstacles(&view, visibility)?
+                });
+                let stored = view.jobs.get(&name).ok_or_else(|| JobError::NotFound(name.clone()))?;
+                let is_service = stored.record.job.is_service;
+                Ok(json!({
+                    "status": view.status_json(stored, now_ms()),
+                    "revision": stored.modified,
+                    "fingerprint": fingerprint(&entries),
+                    "healthy": is_service.then(|| view.healthy_count(&stored.record)),
+                    "failure": is_service.then(|| view.failure(&stored.record, now_ms())),
+                }))
+            })
+        });
+        get.await
+    }
+
+    /// Returns the status of a page of jobs, and where the next page starts.
+    pub(super) async fn list(
+        &self,
+        ListRequest { after, application }: ListRequest,
+        caller: &Caller,
+    ) -> Result<Value, JobError> {
+        let scope = Scope::Page { after, application };
+        let list = self.with_state(caller, move |replica, rights| {
+            rights.with_visibility(|visibility| {
+                let mut view = replica.view(&scope, visibility)?;
+                view.obstacles = Some(replica.obstacles(&view, visibility)?);
+                let jobs: Vec<Value> =
+                    view.jobs.values().map(|job| view.status_json(job, now_ms())).collect();
+                Ok(json!({ "jobs": jobs, "next": view.jobs.keys().nth(PAGE_JOBS_MAX - 1) }))
+            })
+        });
+        list.await
+    }
+
+    /// Runs the scheduler for a job without writing anything.
+    pub(super) async fn plan(
+        &self,
+        PlanRequest { job }: PlanRequest,
+        caller: &Caller,
+    ) -> Result<Value, JobError> {
+        job.validate().map_err(JobError::Invalid)?;
+        let plan = self.with_state(caller, move |replica, rights| {
+            rights.with_visibility(|visibility| {
+                let view = replica.view(&Scope::All, Visibility::All)?;
+                if !matches!(visibility, Visibility::All) {
+                    rights.check_job(&view, &job)?;
+                }
+                Ok(json!(view.dry_run(&job, visibility)))
+            })
+        });
+        plan.await
+    }
+}

@@ -1,0 +1,73 @@
+//! Reads job state from this node's replica.
+
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use synod_client::Entry;
+use synod_jobs::{Entries, JobError, JobSnapshot, Obstacles, Scope, Visibility, now_ms};
+use synod_kv_coordination::txn::between;
+use synod_kv_services::Keyspace;
+use synod_kv_state::{KeyValue, RangeRequest};
+
+/// Maximum jobs per response whose obstacles are found. Each takes a pass over all tasks.
+const EXPLAINED_MAX: usize = 20;
+
+type ReadRange = dyn Fn(Bytes, Bytes, usize) -> Result<Entries, JobError> + Send + Sync;
+
+/// The job state at one revision.
+#[derive(Clone)]
+pub(crate) struct Replica {
+    pub revision: i64,
+    read: Arc<ReadRange>,
+}
+
+impl Replica {
+    /// Takes the latest state that this node has applied.
+    pub fn of(keyspace: &Keyspace) -> Replica {
+        let state = keyspace.handle().published();
+        let revision = state.revision();
+        let read = move |from: Bytes, to: Bytes, limit: usize| -> Result<Entries, JobError> {
+            let (range, limit) = (between(from, to), limit as i64);
+            let found = state.range(&RangeRequest { range, limit, ..RangeRequest::default() });
+            let found = found.ok().and_then(Result::ok);
+            let found = found.ok_or_else(|| unavailable("this node cannot read its state".into()))?;
+            let entry = |kv: KeyValue| {
+                let (created, modified, session) = (kv.create_revision, kv.mod_revision, kv.lease);
+                (kv.key, Entry { value: kv.value, created, modified, session })
+            };
+            Ok(found.kvs.into_iter().map(entry).collect())
+        };
+        Replica { revision, read: Arc::new(read) }
+    }
+
+    /// Reads the keys of a scope.
+    pub fn select(&self, scope: &Scope, visibility: Visibility<'_>) -> Result<Entries, JobError> {
+        scope.select(&*self.read, visibility)
+    }
+
+    /// Reads a scope. The snapshot cannot say why its jobs wait, unless the scope is everything.
+    pub fn view(&self, scope: &Scope, visibility: Visibility<'_>) -> Result<JobSnapshot, JobError> {
+        Ok(JobSnapshot::from_entries(&self.select(scope, visibility)?))
+    }
+
+    /// Finds the obstacles of the jobs in `view`. Reads all jobs only if one of them may have any.
+    pub fn obstacles(
+        &self,
+        view: &JobSnapshot,
+        visibility: Visibility<'_>,
+    ) -> Result<BTreeMap<String, Obstacles>, JobError> {
+        let blocked = view.jobs.iter().filter(|(_, stored)| view.may_be_blocked(&stored.record));
+        let names: Vec<&String> = blocked.map(|(name, _)| name).take(EXPLAINED_MAX).collect();
+        if names.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let all = self.view(&Scope::All, Visibility::All)?;
+        let explain = |name: &String| (name.clone(), all.obstacles_of(name, visibility, now_ms()));
+        Ok(names.into_iter().map(explain).collect())
+    }
+}
+
+/// Creates the error after which a client tries another node.
+pub(super) fn unavailable(why: String) -> JobError {
+    JobError::Cluster(synod_client::Error::Unavailable(why))
+}
