@@ -116,7 +116,8 @@ impl Registry {
             .await
             .cloned()
             .ok_or_else(|| format!("cannot reach the object store; tried {}", hosts.join(", ")))?;
-        let ca_bundle = variable("AWS_CA_BUNDLE").map(Into::into).or(ca.map(std::path::Path::to_path_buf));
+        let ca_bundle =
+            variable("AWS_CA_BUNDLE").map(Into::into).or(ca.map(std::path::Path::to_path_buf));
         let account =
             S3Account { endpoint, region: REGION.into(), credentials, token: None, ca_bundle };
         Ok(Registry { buckets: S3Client::open(account)?, hosts })

@@ -587,7 +587,11 @@ fn priority_does_not_preempt_another_application() {
         assert_eq!(victims(&state, "shop", queue, 2), [0]);
         assert!(victims(&state, "shop", queue, 4).is_empty());
     }
-    assert_eq!(victims(&state, "", "default", 6).len(), 3, "the default application is not confined");
+    assert_eq!(
+        victims(&state, "", "default", 6).len(),
+        3,
+        "the default application is not confined"
+    );
     state.queues = [("shop".to_owned(), QueueShare { min: 1_000, ..QueueShare::default() })].into();
     assert_eq!(victims(&state, "shop", "shop", 4).len(), 2, "a guarantee can be reclaimed");
     assert_eq!(victims(&state, "blog", "shop", 2), [1], "but only by its application");

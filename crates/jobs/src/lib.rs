@@ -31,33 +31,30 @@ mod node_records;
 mod scheduler;
 mod watch;
 
+pub use agent::container::pin_image;
 pub use agent::directory::RELAY_SECRET_PATH;
 pub use agent::machine_settings::MachineSettings;
 pub use agent::task_usage::{TaskResources, TaskSample, TaskUsage};
 #[doc(hidden)]
 pub use aliases::*;
-pub use agent::container::pin_image;
 pub use client::{ATTEMPTS_MAX, JobClient};
-pub use model::change::{JobChange, JobWrite};
-pub use model::error::JobError;
-pub use model::ownership::{DEFAULT_APPLICATION, is_named_after, qualified_name};
-pub use model::scope::{Entries, Obstacles, PAGE_JOBS_MAX, ReadRange, Scope, Visibility};
-pub use model::status_json::explanation_json;
-pub use synod_oci::ImageReference;
 pub use clock::now_ms;
 pub use model::autoscale::{BalancerLoad, DEFAULT_TARGET_REQUESTS, ScalingPolicy};
 pub use model::autoscale_latency::Latency;
 pub use model::backoff::RestartBackoff;
 pub use model::canary::RequestCounts;
+pub use model::change::{JobChange, JobWrite};
 pub use model::custom_metric::CustomMetric;
 pub use model::detail::{FinishedRun, JobDetail, TaskDetail};
 pub use model::drain::Drain;
 pub use model::dry_run::DryRun;
+pub use model::error::JobError;
 pub use model::event::{JobEvent, ScalingSignal};
 pub use model::isolation::{CommandCheck, Isolation, RELAY_PORT};
 pub use model::lifecycle::{CheckSettings, StopSettings};
 pub use model::locality::{DataLocality, S3_URL_VARIABLE};
 pub use model::node_state::{NodeRecord, NodeState, NodeStatus, NodeUpkeep};
+pub use model::ownership::{DEFAULT_APPLICATION, is_named_after, qualified_name};
 pub use model::records::{
     Attempt, ExtraAllocation, Grant, JobRecord, LicencePool, NodeOffer, RunEnd, StopReason,
     TaskRecord, TaskState,
@@ -66,8 +63,10 @@ pub use model::report::{
     ClusterReport, JobReport, JobTotals, NodeReport, QueueReport, ServiceStatus,
 };
 pub use model::rollout::{Rollout, RolloutFailure, ServiceVersion};
+pub use model::scope::{Entries, Obstacles, PAGE_JOBS_MAX, ReadRange, Scope, Visibility};
 pub use model::snapshot::{JobSnapshot, Stored};
 pub use model::spec::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};
+pub use model::status_json::explanation_json;
 pub use model::volume::{VolumeKey, VolumeRecord};
 pub use model::volume_spec::VolumeMount;
 pub use node::{AgentStop, NodeSettings, run_node};
@@ -75,3 +74,4 @@ pub use synod_jobs_containers::PinnedImage;
 pub use synod_jobs_placement::{
     Gpu, GpuAllocation, GpuRequest, NAME_MAX, Preferences, QueueShare, Strategy,
 };
+pub use synod_oci::ImageReference;

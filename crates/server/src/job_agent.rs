@@ -211,9 +211,11 @@ pub fn route(router: &mut Router, data_dir: &Path, keyspace: Option<synod_kv_ser
     let dir = jobs_dir(data_dir);
     router.route(OUTPUT_PATH, permission, move |request: Request, caller: Caller| {
         let (dir, query) = (dir.clone(), request.uri().query().unwrap_or("").to_owned());
-        let (keyspace, run) = (keyspace.clone(), crate::job_api::tickets::query_param(&request, "task"));
+        let (keyspace, run) =
+            (keyspace.clone(), crate::job_api::tickets::query_param(&request, "task"));
         let read = tokio::task::spawn_blocking(move || {
-            let check = |keyspace| crate::job_api::access::check_run_access(keyspace, &caller, &run);
+            let check =
+                |keyspace| crate::job_api::access::check_run_access(keyspace, &caller, &run);
             match keyspace.as_ref().map_or(Ok(()), check) {
                 Ok(()) => read_output(&dir, &query).map(Body::from),
                 Err(rejection) => rejection.to_response(),

@@ -84,7 +84,11 @@ impl GrantApplicationArgs {
         Ok(all)
     }
 
-    pub(super) async fn grant(&self, c: &ConnectArgs, auth: &mut AuthClient<Connection>) -> Outcome {
+    pub(super) async fn grant(
+        &self,
+        c: &ConnectArgs,
+        auth: &mut AuthClient<Connection>,
+    ) -> Outcome {
         let permissions = self.permissions()?;
         if !c.call(auth.role_list(pb::AuthRoleListRequest {})).await?.roles.contains(&self.role) {
             c.call(auth.role_add(pb::AuthRoleAddRequest { name: self.role.clone() })).await?;
@@ -108,7 +112,8 @@ pub(super) async fn revoke(
     let prefixes =
         [application_prefix(application), files_prefix(application), image_prefix(application)];
     let directory = format!("{FILES}{application}");
-    let mut granted = c.call(auth.role_get(pb::AuthRoleGetRequest { role: role.into() })).await?.perm;
+    let mut granted =
+        c.call(auth.role_get(pb::AuthRoleGetRequest { role: role.into() })).await?.perm;
     granted.retain(|permission| {
         permission.key[..] == *directory.as_bytes()
             || prefixes.iter().any(|prefix| permission.key.starts_with(prefix.as_bytes()))

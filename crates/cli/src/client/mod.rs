@@ -2,9 +2,9 @@
 //! `lock`, `elect`, `session`, `file`, `service`, `route`, `member`, `cell`, `status`, `endpoint`, `compact`,
 //! `alarm`, `user`, `role`, `auth`.
 
-mod application_roles;
 mod alarms;
 mod alerts;
+mod application_roles;
 mod bundle;
 mod cells;
 mod diagnosis;

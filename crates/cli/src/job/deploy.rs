@@ -15,7 +15,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_jobs::{
-    Job, JobClient, JobRecord, JobSnapshot, PinnedImage, RolloutFailure, Stored, TaskState, now_ms, qualified_name,
+    Job, JobClient, JobRecord, JobSnapshot, PinnedImage, RolloutFailure, Stored, TaskState, now_ms,
+    qualified_name,
 };
 use synod_supervisor::{line, note};
 

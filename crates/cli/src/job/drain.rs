@@ -57,7 +57,8 @@ impl DrainArgs {
     }
 
     async fn wait_drained(&self, connect: &ConnectArgs, jobs: &JobClient) -> Outcome {
-        let mut views = watch_views(connect, &jobs.scoped(synod_jobs::Scope::Node(self.node.clone()))).await?;
+        let mut views =
+            watch_views(connect, &jobs.scoped(synod_jobs::Scope::Node(self.node.clone()))).await?;
         let (mut told, mut waits) = (usize::MAX, BTreeSet::new());
         loop {
             let view = views.borrow_and_update().clone();

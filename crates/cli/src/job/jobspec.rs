@@ -165,8 +165,17 @@ fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<
         false => Job { name, ..Job::default() },
     };
     let mut groups = 0;
-    let known =
-        ["type", "application", "priority", "queue", "strategy", "kind", "constraint", "affinity", "group"];
+    let known = [
+        "type",
+        "application",
+        "priority",
+        "queue",
+        "strategy",
+        "kind",
+        "constraint",
+        "affinity",
+        "group",
+    ];
     for structure in block.body {
         match &structure {
             Structure::Attribute(a) => match a.key() {

@@ -236,7 +236,13 @@ impl<'a> PlacementBuilder<'a> {
 
     /// Assigns volumes to a task, and records the new ones. Returns `false` if the task has to wait
     /// for the next round.
-    fn claim_volumes(&mut self, names: &[String], number: u32, node: &str, application: &str) -> bool {
+    fn claim_volumes(
+        &mut self,
+        names: &[String],
+        number: u32,
+        node: &str,
+        application: &str,
+    ) -> bool {
         let wanted: Vec<VolumeKey> = names.iter().map(|name| (name.clone(), number)).collect();
         let is_taken = wanted.iter().any(|key| self.volumes.contains(key));
         if is_taken || self.volumes.len() + wanted.len() > VOLUMES_MAX {
@@ -245,7 +251,13 @@ impl<'a> PlacementBuilder<'a> {
         for key in wanted {
             if !self.view.volumes.contains_key(&key) {
                 let (node, created_ms) = (node.to_owned(), self.now_ms);
-                let record = VolumeRecord { node, created_ms, initialized: false, removing: false, application: application.to_owned() };
+                let record = VolumeRecord {
+                    node,
+                    created_ms,
+                    initialized: false,
+                    removing: false,
+                    application: application.to_owned(),
+                };
                 self.changes.push(Change::Put(keys::volume(&key.0, number), encode(&record), 0));
             }
             self.volumes.insert(key);

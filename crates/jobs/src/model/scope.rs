@@ -152,7 +152,9 @@ impl Selection<'_> {
         for node in tasks.values().filter_map(node).collect::<BTreeSet<String>>() {
             let mut grants = self.prefix(&format!("{}{job}/", keys::grants(&node)))?;
             // Node names may contain slashes, so the prefix can match another node's grants.
-            grants.retain(|key, _| matches!(keys::parse(key), Some(Key::Grant(_, of, _)) if of == job));
+            grants.retain(
+                |key, _| matches!(keys::parse(key), Some(Key::Grant(_, of, _)) if of == job),
+            );
             self.entries.extend(grants);
         }
         self.entries.extend(tasks);
@@ -368,7 +370,9 @@ mod tests {
     fn no_scope_shows_another_application() {
         let (all, is_shop) = (keyspace(450), |application: &str| application == "shop");
         let shop = Visibility::Applications(&is_shop);
-        for scope in [Scope::Prefix(String::new()), Scope::Page { after: "".into(), application: None }] {
+        for scope in
+            [Scope::Prefix(String::new()), Scope::Page { after: "".into(), application: None }]
+        {
             assert_eq!(select(&all, scope, shop).expect("a selection"), SHOP);
         }
         for scope in [Scope::Job("blog-0001".into()), Scope::Application("blog".into())] {

@@ -192,7 +192,8 @@ impl JobSnapshot {
         let medians = self.median_run_ms();
         let running = |((node, job, task), stored): (&GrantKey, &Stored<Grant>)| RunningTask {
             job: job.clone(),
-            application: (self.jobs.get(job)).map_or(String::new(), |stored| stored.record.job.stored_application()),
+            application: (self.jobs.get(job))
+                .map_or(String::new(), |stored| stored.record.job.stored_application()),
             task: *task,
             node: node.clone(),
             allocation: stored

@@ -356,7 +356,8 @@ impl Job {
             job.constraints.retain(|existing| *existing != supports);
             job.constraints.extend(is_needed.then_some(supports));
         }
-        job.application = if job.isolation.is_some() { String::new() } else { job.stored_application() };
+        job.application =
+            if job.isolation.is_some() { String::new() } else { job.stored_application() };
         job.add_isolation_needs();
         job
     }

@@ -48,7 +48,9 @@ impl Job {
     /// Returns whether the job has settings that it must never run without, and that an older release
     /// would drop from its record.
     pub(crate) fn needs_v2_record(&self) -> bool {
-        self.needs_volume_support() || self.isolation.is_some() || !self.stored_application().is_empty()
+        self.needs_volume_support()
+            || self.isolation.is_some()
+            || !self.stored_application().is_empty()
     }
 
     /// Returns whether the job has volumes or a user.

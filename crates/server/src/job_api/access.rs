@@ -88,10 +88,13 @@ impl Rights<'_> {
         }
         let placeholders = prefix_range(APPLICATIONS.as_bytes());
         if !self.allows(AuthAction::AnyKey(&placeholders, KeyPermission::Read)) {
-            let why = format!("no role of the user has an application, or READ on the prefix {JOBS}");
+            let why =
+                format!("no role of the user has an application, or READ on the prefix {JOBS}");
             return Err(JobError::Denied(why));
         }
-        work(Visibility::Applications(&|name: &str| self.has_application(name, KeyPermission::Read)))
+        work(Visibility::Applications(&|name: &str| {
+            self.has_application(name, KeyPermission::Read)
+        }))
     }
 
     /// Returns whether the caller may write the key that a change is about.
@@ -187,7 +190,8 @@ impl Rights<'_> {
         self.check_inputs(job)?;
         job.volumes.iter().try_for_each(|mount| {
             let records = view.volumes.iter().filter(|((name, _), _)| *name == mount.name);
-            let owners: BTreeSet<&str> = records.map(|(_, v)| v.record.application_name()).collect();
+            let owners: BTreeSet<&str> =
+                records.map(|(_, v)| v.record.application_name()).collect();
             if owners.is_empty() {
                 self.check_name(application, "volume", &mount.name)
             } else if owners.iter().all(|owner| *owner == application) {
@@ -200,7 +204,8 @@ impl Rights<'_> {
 
     fn check_scheduling(&self, job: &Job) -> Result<(), JobError> {
         let (application, default) = (job.application_name(), Job::default());
-        if job.queue != application && (job.queue != default.queue || job.priority > default.priority)
+        if job.queue != application
+            && (job.queue != default.queue || job.priority > default.priority)
         {
             return denied(format!(
                 "application {application:?} may use the queue {:?} up to priority {}, and its own \

@@ -2,13 +2,13 @@
 
 pub mod access;
 pub(crate) mod list;
+pub(crate) mod logs;
 mod reads;
+pub(crate) mod relay_secret;
 mod replica;
 mod routes;
 pub(crate) mod service;
-mod writes;
-pub(crate) mod logs;
-pub(crate) mod relay_secret;
 pub(crate) mod status;
 pub mod tickets;
 mod workers;
+mod writes;

@@ -100,7 +100,11 @@ impl JobApi {
     }
 
     /// Returns a job's status. With a fingerprint, first waits until that is out of date.
-    pub(super) async fn get(&self, request: GetRequest, caller: &Caller) -> Result<Value, JobError> {
+    pub(super) async fn get(
+        &self,
+        request: GetRequest,
+        caller: &Caller,
+    ) -> Result<Value, JobError> {
         let GetRequest { name, fingerprint: seen, wait_ms } = request;
         let scope = Scope::Job(name.clone());
         let has_changed = self.wait_for_change(&scope, seen.as_ref(), wait_ms, caller).await?;
@@ -113,7 +117,8 @@ impl JobApi {
                 } else {
                     replica.obstacles(&view, visibility)?
                 });
-                let stored = view.jobs.get(&name).ok_or_else(|| JobError::NotFound(name.clone()))?;
+                let stored =
+                    view.jobs.get(&name).ok_or_else(|| JobError::NotFound(name.clone()))?;
                 let is_service = stored.record.job.is_service;
                 Ok(json!({
                     "status": view.status_json(stored, now_ms()),

@@ -96,7 +96,8 @@ impl JobApi {
         let key = route_key(&route).map_err(JobError::Invalid)?;
         let host = key[ROUTES.len()..].split('/').next().unwrap_or_default();
         let current = self.read_routes(txn::single_key(key.clone())).await?.into_iter().next();
-        let mut services = Vec::from_iter(current.as_ref().map(|r| service_of(r).unwrap_or_default()));
+        let mut services =
+            Vec::from_iter(current.as_ref().map(|r| service_of(r).unwrap_or_default()));
         let change = match &target {
             Some(target) => {
                 check_service_name("service", &target.service).map_err(JobError::Invalid)?;
@@ -108,7 +109,9 @@ impl JobApi {
         };
         let owners = self.owners(services, caller).await?;
         let check = |rights: Rights<'_>| {
-            owners.iter().try_for_each(|(name, owner)| check_target(rights, host, name, owner.as_ref()))
+            owners
+                .iter()
+                .try_for_each(|(name, owner)| check_target(rights, host, name, owner.as_ref()))
         };
         let unchanged = txn::written_at(key.clone(), current.map_or(0, |route| route.mod_revision));
         let write = txn::change_if(vec![unchanged], vec![change]);

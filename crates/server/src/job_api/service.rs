@@ -62,9 +62,8 @@ fn complete_spec(spec: &mut Value) -> Result<(), JobError> {
     fields.extend(given.clone());
     let job: Job = parse(Value::Object(fields))?;
     *spec = json!(job);
-    let is_dropped = |(name, value): &(&String, &Value)| {
-        spec.get(name.as_str()).is_none() && !is_blank(value)
-    };
+    let is_dropped =
+        |(name, value): &(&String, &Value)| spec.get(name.as_str()).is_none() && !is_blank(value);
     match given.iter().find(is_dropped) {
         Some((name, _)) => Err(JobError::Invalid(format!(
             "this node does not know the job field {name:?}; check its spelling, or upgrade the node"
@@ -90,7 +89,8 @@ impl JobApi {
     /// Registers the API.
     pub fn route(router: &mut Router, keyspace: &Keyspace, settings: &Settings) -> JobApi {
         let authorities = [&settings.trusted_ca_file, &settings.peer_trusted_ca_file];
-        let registry_ca = authorities.into_iter().find(|file| !file.as_os_str().is_empty()).cloned();
+        let registry_ca =
+            authorities.into_iter().find(|file| !file.as_os_str().is_empty()).cloned();
         let api = JobApi { keyspace: keyspace.clone(), registry_ca, in_process: Arc::default() };
         let shared = api.clone();
         router.route(JOB_API_PATH, permission, move |request: Request, caller: Caller| {

@@ -139,7 +139,8 @@ impl JobApi {
         }
         let principal = &caller.identity;
         check(Rights { users: &self.keyspace.users(), principal })?;
-        let permit = |users: &AuthStore| check(Rights { users, principal }).map_err(|_| Error::Denied);
+        let permit =
+            |users: &AuthStore| check(Rights { users, principal }).map_err(|_| Error::Denied);
         let command = Command::Txn(txn);
         let (outcome, _) =
             self.keyspace.commit_if_permitted(&command, permit).await.map_err(job_error)?;
