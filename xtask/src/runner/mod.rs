@@ -4,6 +4,7 @@
 //! wake up. Tests of the pure crates only compute, so they run beside the others at the lowest
 //! priority.
 
+mod admission;
 mod discover;
 mod outcome;
 
@@ -13,6 +14,7 @@ use outcome::Outcome;
 use std::io::{Read, Seek};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 const SLOWEST_LISTED: usize = 10;
@@ -59,8 +61,24 @@ impl Runner<'_> {
 
     fn run_pool<'t>(&self, tests: &[&'t Test], workers: usize) -> Vec<Finished<'t>> {
         let queue = Mutex::new(tests.iter().copied());
-        let next = || queue.lock().expect("the runner does not panic").next();
-        let work = || std::iter::from_fn(next).map(|test| self.run_one(test)).collect::<Vec<_>>();
+        let running = AtomicUsize::new(0);
+        // The quick level is exempt: its tests of the pure crates keep every core busy.
+        let is_cluster_level = tests.iter().all(|test| test.target == "cluster");
+        let next = || {
+            let mut queue = queue.lock().expect("the runner does not panic");
+            let test = queue.next()?;
+            if is_cluster_level {
+                admission::wait_for_spare_cpu(cores(), || running.load(Ordering::Relaxed) == 0);
+            }
+            running.fetch_add(1, Ordering::Relaxed);
+            Some(test)
+        };
+        let run = |test| {
+            let finished = self.run_one(test);
+            running.fetch_sub(1, Ordering::Relaxed);
+            finished
+        };
+        let work = || std::iter::from_fn(next).map(run).collect::<Vec<_>>();
         std::thread::scope(|scope| {
             let workers: Vec<_> = (0..workers).map(|_| scope.spawn(work)).collect();
             workers.into_iter().flat_map(|w| w.join().expect("the runner does not panic")).collect()

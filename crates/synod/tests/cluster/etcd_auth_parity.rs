@@ -92,12 +92,22 @@ impl Server {
     }
 
     fn ctl(&self, dir: &Path, cert: &str, user: &str, args: &[&str]) -> (bool, String) {
+        self.ctl_within("3s", dir, (cert, user), args)
+    }
+
+    fn ctl_within(
+        &self,
+        timeout: &str,
+        dir: &Path,
+        (cert, user): (&str, &str),
+        args: &[&str],
+    ) -> (bool, String) {
         let file = |name: &str| dir.join(name).display().to_string();
         let address = format!("https://127.0.0.1:{}", self.ports[0]);
         let (ca, pem, key) =
             (file("ca.pem"), file(&format!("{cert}.pem")), file(&format!("{cert}.key")));
-        let mut how = vec!["--endpoints", &address, "--cacert", &ca, "--command-timeout", "3s"];
-        how.extend(["--dial-timeout", "3s"]);
+        let mut how = vec!["--endpoints", &address, "--cacert", &ca, "--command-timeout", timeout];
+        how.extend(["--dial-timeout", timeout]);
         if !cert.is_empty() {
             how.extend(["--cert", &pem, "--key", &key]);
         }
@@ -189,16 +199,24 @@ fn access_control_matches_etcd_for_same_flags() {
         for (who, cert, user) in CALLERS {
             let mut compare = |what: &str, theirs: bool, ours: bool| match (theirs, ours) {
                 (true, false) if !STRICTER.iter().any(|known| what.contains(known)) => {
-                    differ.push(format!("{flags:?}, {who}, {what}: only etcd lets him"));
+                    differ.push(format!("{flags:?}, {who}, {what}: only etcd allows it"));
                 }
                 // Unlike etcd's, Synod's JSON gateway also authenticates by certificate.
                 (false, true) if !(what.contains("/v3/") && flags[0].ends_with("TRUE")) => {
-                    differ.push(format!("{flags:?}, {who}, {what}: only here he may"));
+                    differ.push(format!("{flags:?}, {who}, {what}: only Synod allows it"));
                 }
                 _ => {}
             };
             for command in COMMANDS {
-                let [theirs, ours] = [0, 1].map(|n| both[n].ctl(dir, cert, user, command).1);
+                let mut errors = [0, 1].map(|n| both[n].ctl(dir, cert, user, command).1);
+                // etcdctl reports a refused handshake as a timeout. If only one server times out,
+                // it may merely be slow at hashing the password.
+                if let Some(n) = (0..2).find(|n| errors[*n] == "not served")
+                    && was_authorized(&errors[1 - n])
+                {
+                    errors[n] = both[n].ctl_within("15s", dir, (cert, user), command).1;
+                }
+                let [theirs, ours] = errors;
                 compare(&command.join(" "), was_authorized(&theirs), was_authorized(&ours));
                 // A caller that cannot connect would time out on every command.
                 if [&theirs, &ours].iter().all(|why| *why == "not served") {

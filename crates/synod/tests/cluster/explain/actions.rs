@@ -100,6 +100,7 @@ fn restart_reruns_both_running_and_finished_jobs() {
     // The first run ignores SIGTERM, so the restart has to wait until it is killed.
     let program = "echo >>$0; test $(wc -l <$0) -gt 1 || { trap '' TERM; sleep 60; }";
     let mut args = vec!["job", "run", "--name", "sum", "--detach", "--anyway", "--cores", "0.01"];
+    args.extend(["--stop-grace-period", "1s"]);
     args.extend(["--command", "sh", "-c", program, starts.to_str().expect("UTF-8")]);
     assert!(run(&at, &args).status.success());
     until("its first run", || count() == 1);
