@@ -1,6 +1,6 @@
 //! The console's static files, and the redirect from `/`.
 
-use crate::{error_response, page};
+use crate::{BUILTIN_DASHBOARDS, builtin_summaries, error_response, json, page};
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
 use synod_http::{Api, Body, Caller, Rejection, Request, ResponseFuture, is_read_only};
@@ -13,9 +13,10 @@ macro_rules! files {
 
 const FILES: &[(&str, &[u8])] = files! {
     "actions.js" "alerts.js" "api.js" "base.js" "cells.js" "console.css" "console.js"
-    "diagnosis.js" "graph.js" "incidents.js" "index.html" "job.js" "jobs.js" "keys.js" "nodes.js"
-    "now.js" "objects.js" "patch.js" "query.js" "services.js" "sessions.js" "usage.js"
-    "consul.js" "zookeeper.js"
+    "dashboards.js" "diagnosis.js" "fields.js" "grafana.js" "graph.js" "incidents.js" "index.html"
+    "job.js" "jobs.js" "keys.js" "nodes.js" "now.js" "objects.js" "panel_table.js" "panels.js"
+    "patch.js" "query.js" "service.js" "service_map.js" "services.js" "sessions.js" "units.js"
+    "usage.js" "variables.js" "consul.js" "zookeeper.js"
 };
 
 /// Serves a static file under [`CONSOLE_PATH`].
@@ -26,6 +27,13 @@ pub(crate) async fn serve(request: Request, _: Caller) -> Response<Body> {
 fn static_file(path: &str) -> Response<Body> {
     let name = path.strip_prefix(CONSOLE_PATH).unwrap_or(path).trim_matches('/');
     let name = if name.is_empty() { "index.html" } else { name };
+    if name == "dashboards.json" {
+        return json(&builtin_summaries());
+    }
+    let dashboard = name.strip_prefix("dashboards/").and_then(|file| file.strip_suffix(".json"));
+    if let Some((_, text)) = BUILTIN_DASHBOARDS.iter().find(|one| Some(one.0) == dashboard) {
+        return page("application/json", Bytes::from_static(text.as_bytes()));
+    }
     let kind = match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",

@@ -277,7 +277,7 @@ async fn start_apis(
     crate::security::s3_key::route(&mut router, keyspace);
     crate::security::sealing::start(&mut router, keyspace);
     if settings.jobs {
-        job_agent::route(&mut router, &settings.data_dir);
+        job_agent::route(&mut router, &settings.data_dir, Some(keyspace.clone()));
     }
     let zookeeper_listeners = settings.listen_zookeeper()?;
     let zookeeper = zookeeper::open(settings, &zookeeper_listeners, keyspace, clients).await?;
@@ -286,11 +286,13 @@ async fn start_apis(
     let everywhere = [listening, &zookeeper_listeners, &consul_listeners].concat();
     let load = JobScanner::watch(handle.clone());
     status::route(&mut router, handle.clone());
+    let job_api = crate::job_api::service::JobApi::route(&mut router, keyspace, settings);
     crate::job_api::logs::route(&mut router, keyspace, settings);
     crate::job_api::relay_secret::route(&mut router, keyspace);
     crate::log_tail::route(&mut router);
     let actions = ConsoleActions::route(&mut router, handle, settings);
     let config = collector_config(context, load.clone(), zookeeper.clone(), everywhere.clone());
+    crate::service_ranking::publish(&router, monitor, &config.findings);
     let recording = synod_diagnose_collector::start(handle, fetch, &config);
     synod_console::add_routes(&mut router, &recording);
     etcd.set_disk_space_probe(disk_space_check(settings, &recording));
@@ -314,6 +316,7 @@ async fn start_apis(
         consul.serve(&consul_listeners, limits).await.map_err(|e| e.to_string())?;
     }
     actions.connect(serving.in_process());
+    job_api.connect(serving.in_process());
     scanner.connect(serving.in_process());
     listeners::log_listeners(settings, &everywhere, handle.published().users().enabled);
     Ok((serving, recording))
@@ -334,6 +337,7 @@ fn collector_config(
         quota_bytes: settings.quota_bytes,
         settings: timeline::settings(settings),
         tracked_objects: timeline::tracked_objects,
+        rare_writes: keyspace.rare_writes().clone(),
         clients: clients.clone(),
         jobs: Arc::new(move || jobs.signals()),
         zookeeper: Arc::new(move || {

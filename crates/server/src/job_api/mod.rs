@@ -1,8 +1,14 @@
 //! HTTP endpoints and status reporting for jobs.
 
+pub mod access;
 pub(crate) mod list;
 pub(crate) mod logs;
+mod reads;
 pub(crate) mod relay_secret;
+mod replica;
+mod routes;
+pub(crate) mod service;
 pub(crate) mod status;
 pub mod tickets;
 mod workers;
+mod writes;
