@@ -2,6 +2,7 @@
 //! written to pages under `docs/`.
 
 mod baseline;
+mod consul;
 mod cores;
 mod dashboards;
 mod deploys;
@@ -22,6 +23,7 @@ mod word_count;
 mod zookeeper;
 
 pub use baseline::older;
+pub use consul::consul;
 pub use cores::cores;
 pub use dashboards::dashboards;
 pub use deploys::deploys;
@@ -69,7 +71,10 @@ fn seconds<'a>(args: &[&'a str]) -> Result<&'a str, String> {
     match args {
         ["--seconds", s] => Ok(s),
         [] => Ok("5"),
-        _ => Err("usage: compare etcd|locks|protocols|recording|zookeeper [--seconds S]".into()),
+        _ => {
+            Err("usage: compare consul|etcd|locks|protocols|recording|zookeeper [--seconds S]"
+                .into())
+        }
     }
 }
 

@@ -117,7 +117,7 @@ pub async fn write_in(
 ) -> S3Result<()> {
     let size = bytes.len() as u64;
     let etag = hex(&synod_s3_md5::md5(&bytes));
-    let mut writer = BlobWriter::begin(ctx, name, Some(size)).await?;
+    let mut writer = BlobWriter::begin(ctx, name, Some(size), None).await?;
     writer.write(bytes).await?;
     let written = writer.finish().await?;
     let head = ObjectMeta {
