@@ -17,7 +17,7 @@ pub struct Conn {
     send: SendRequest<Bytes>,
     authority: Authority,
     /// The task that drives the connection.
-    task: Arc<JoinHandle<Result<(), h2::Error>>>,
+    task: Arc<JoinHandle<()>>,
 }
 
 impl Conn {
@@ -31,6 +31,7 @@ impl Conn {
             .map_err(|_| format!("{authority} does not answer"))?
             .map_err(|e| format!("cannot reach {authority}: {e}"))?;
         stream.set_nodelay(true).map_err(|e| e.to_string())?;
+        let (stream, flusher) = synod_http::coalesce_writes(stream);
         let (send, connection) = Builder::new()
             .initial_window_size(4 << 20)
             .initial_connection_window_size(64 << 20)
@@ -38,7 +39,9 @@ impl Conn {
             .await
             .map_err(|e| format!("{authority} does not speak HTTP/2: {e}"))?;
         let authority = authority.parse().map_err(|e| format!("{authority}: {e}"))?;
-        Ok(Conn { send, authority, task: Arc::new(tokio::spawn(connection)) })
+        // A failure reaches the callers through their requests.
+        let task = tokio::spawn(async move { drop(flusher.drive(connection).await) });
+        Ok(Conn { send, authority, task: Arc::new(task) })
     }
 
     /// Returns whether the connection has closed.

@@ -15,6 +15,7 @@
 
 mod authority;
 mod body;
+mod coalesce;
 mod cors;
 mod gzip;
 mod listen;
@@ -26,6 +27,7 @@ mod slow;
 mod stats;
 
 pub use body::{Body, BodyError, BodyProgress, BoxError, drain_body, read_body, respond};
+pub use coalesce::{CoalescingStream, Flusher, coalesce_writes};
 pub use listen::{
     BODY_IDLE_TIMEOUT, ConnectionLimits, HEADER_TIMEOUT, InProcess, ListenConfig, ServerHandle,
     reserve_descriptors,

@@ -1,5 +1,6 @@
 //! Listeners: connection limits, timeouts, and HTTP/1 and HTTP/2 on one port.
 
+use crate::coalesce::coalesce_writes;
 use crate::preface::{SniffedStream, sniff_protocol};
 use crate::router::{Caller, Router, ServedPaths};
 use crate::stats::{ConnectionGuard, Metered, ServerStats};
@@ -387,7 +388,6 @@ async fn serve_connection(
         let (router, caller) = (router.clone(), caller.clone());
         async move { Ok::<_, Infallible>(router.dispatch(serves, request, caller).await) }
     });
-    let metered = TokioIo::new(metered);
     let serving = async {
         if http2 {
             let mut http = http2::Builder::new(TokioExecutor::new());
@@ -399,23 +399,27 @@ async fn serve_connection(
                 .max_concurrent_streams(streams)
                 .initial_stream_window_size(1 << 20)
                 .initial_connection_window_size(16 << 20);
-            let mut connection = pin!(http.serve_connection(metered, service));
-            tokio::select! {
-                biased;
-                served = connection.as_mut() => return served,
-                () = stats.on_drain() => connection.as_mut().graceful_shutdown(),
-            }
-            return connection.await;
+            let (stream, flusher) = coalesce_writes(metered);
+            let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
+            let until_closed = async {
+                tokio::select! {
+                    biased;
+                    served = connection.as_mut() => return served,
+                    () = stats.on_drain() => connection.as_mut().graceful_shutdown(),
+                }
+                connection.await
+            };
+            return flusher.drive(until_closed).await?.map_err(io::Error::other);
         }
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-        let mut connection = pin!(http.serve_connection(metered, service));
+        let mut connection = pin!(http.serve_connection(TokioIo::new(metered), service));
         tokio::select! {
             biased;
-            served = connection.as_mut() => return served,
+            served = connection.as_mut() => return served.map_err(io::Error::other),
             () = stats.on_drain() => connection.as_mut().graceful_shutdown(),
         }
-        connection.await
+        connection.await.map_err(io::Error::other)
     };
     let revoked = async {
         match &tls {

@@ -1,11 +1,11 @@
-//! Compares server CPU time with an older Synod binary.
+//! Compares the cost of a request with an older Synod binary.
 
 use super::servers::Side;
-use super::{build, describe_machine, load, write_section};
+use super::{Sample, build, describe_machine, load, write_section};
 use std::path::Path;
 
 /// Pairs of runs for each load.
-const PAIRS: usize = 20;
+const PAIRS: usize = 8;
 const SECONDS: &str = "2";
 
 /// `cargo xtask compare older PROGRAM`.
@@ -13,34 +13,39 @@ pub fn older(root: &Path, program: &str) -> Result<(), String> {
     let synod = build(root)?;
     let sides = [Side::Synod(synod.clone(), "raft"), Side::Synod(program.into(), "raft")];
     let mut text = format!(
-        "Machine: {}; load and all servers on it. Three nodes, 64 clients, {SECONDS} s a run after a warm-up, {PAIRS} pairs, \
-         interleaved A B B A.\n\n\
-         | load | server CPU s per 1,000: now, older (medians) | ratio in the median | middle half of the ratios | bar |\n\
+        "Machine: {}; load and all servers on it. Three nodes, {SECONDS} s a run after a warm-up, {PAIRS} pairs, \
+         interleaved A B B A. Each cell has the medians of this build and the older one, and the middle half of the \
+         pairs' ratios.\n\n\
+         | load | server CPU s per 1,000 | TCP segments per request | context switches per request | p50 ms |\n\
          |---|---|---|---|---|\n",
         describe_machine()
     );
-    for what in ["put", "get"] {
-        let mut used: [Vec<f64>; 2] = [Vec::new(), Vec::new()];
+    for (what, clients) in [("put", "64"), ("get", "64"), ("put", "1"), ("get", "1")] {
+        let mut samples: [Vec<Sample>; 2] = [Vec::new(), Vec::new()];
         for pair in 0..PAIRS {
             for which in [pair % 2, 1 - pair % 2] {
                 let servers = sides[which].start(root, 3)?;
-                let seen = load(&synod, &[what], 3, SECONDS, &servers)?;
-                used[which].push(seen.cpu_s_per_1000);
+                let args = [what, "--clients", clients, "--keys", "500"];
+                samples[which].push(load(&synod, &args, 3, SECONDS, &servers)?);
             }
         }
-        let mut ratios: Vec<f64> =
-            used[0].iter().zip(&used[1]).map(|(now, old)| now / old).collect();
-        ratios.sort_by(f64::total_cmp);
-        let [now, old] = used.map(|mut all| {
-            all.sort_by(f64::total_cmp);
-            all[PAIRS / 2]
-        });
-        let (low, middle, high) = (ratios[PAIRS / 4], ratios[PAIRS / 2], ratios[3 * PAIRS / 4]);
-        let line = format!(
-            "| {what} | {now:.4}, {old:.4} | **{middle:.2}** | {low:.2} to {high:.2} | 1.03 |\n"
-        );
+        let figures: [fn(&Sample) -> f64; 4] =
+            [|s| s.cpu_s_per_1000, |s| s.segments, |s| s.switches, |s| s.p50_ms];
+        let cells = figures.map(|figure| table_cell(&samples, figure)).join(" | ");
+        let line = format!("| {what}, {clients} at once | {cells} |\n");
         eprint!("{line}");
         text += &line;
     }
     write_section(&root.join("docs/internals/performance.md"), "compare older", &text)
+}
+
+fn table_cell([now, older]: &[Vec<Sample>; 2], figure: fn(&Sample) -> f64) -> String {
+    let sorted = |mut values: Vec<f64>| {
+        values.sort_by(f64::total_cmp);
+        values
+    };
+    let median = |samples: &[Sample]| sorted(samples.iter().map(figure).collect())[PAIRS / 2];
+    let ratios = sorted(now.iter().zip(older).map(|(a, b)| figure(a) / figure(b)).collect());
+    let (low, high) = (ratios[PAIRS / 4], ratios[3 * PAIRS / 4 - 1]);
+    format!("{:.3}, {:.3} ({low:.2} to {high:.2})", median(now), median(older))
 }

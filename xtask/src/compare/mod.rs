@@ -49,7 +49,12 @@ use std::time::Duration;
 struct Sample {
     per_second: f64,
     p99_ms: f64,
+    p50_ms: f64,
     cpu_s_per_1000: f64,
+    /// TCP segments per request, including the clients' and the peers'.
+    segments: f64,
+    /// The servers' context switches per request.
+    switches: f64,
 }
 
 fn mean(samples: &[Sample], of: fn(&Sample) -> f64) -> f64 {
@@ -114,16 +119,20 @@ fn load(
 ) -> Result<Sample, String> {
     bench(synod, &[args, &["--seconds", "1"]].concat(), nodes)?;
     let before = servers.cpu();
+    let (segments, switches) = (servers::tcp_segments(), servers.context_switches());
     // Disable the built-in warm-up so that it does not add to the CPU time. The keys that a read
     // load writes first still count, equally on all sides.
     let warm: &[&str] = if args == ["watch"] { &[] } else { &["--warmup", "0"] };
     let line = bench(synod, &[args, &["--seconds", seconds], warm].concat(), nodes)?;
     let number = |name: &str| line[name].as_f64().unwrap_or(0.0);
-    let cpu = servers.cpu() - before;
+    let (cpu, requests) = (servers.cpu() - before, number("ok").max(1.0));
     Ok(Sample {
         per_second: number("per_second"),
         p99_ms: number("p99_ms"),
-        cpu_s_per_1000: cpu * 1_000.0 / number("ok").max(1.0),
+        p50_ms: number("p50_ms"),
+        cpu_s_per_1000: cpu * 1_000.0 / requests,
+        segments: (servers::tcp_segments() - segments) / requests,
+        switches: (servers.context_switches() - switches) / requests,
     })
 }
 

@@ -95,6 +95,15 @@ impl Servers {
         self.children.iter().map(|c| cpu_of(c.id())).sum()
     }
 
+    /// Returns the total context switches of the threads that are running now.
+    pub fn context_switches(&self) -> f64 {
+        let threads = |child: &Child| std::fs::read_dir(format!("/proc/{}/task", child.id()));
+        let threads = self.children.iter().flat_map(threads).flatten().flatten();
+        let ids = threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok());
+        let fields = ["voluntary_ctxt_switches:", "nonvoluntary_ctxt_switches:"];
+        ids.flat_map(|id| fields.map(|field| status_kib(id, field))).sum()
+    }
+
     /// Returns total anonymous memory and total RSS, in MiB.
     pub fn memory_mib(&self) -> (f64, f64) {
         let of = |name: &str| -> f64 {
@@ -154,6 +163,14 @@ pub(super) fn status_kib(pid: u32, name: &str) -> f64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|l| l.strip_prefix(name)).unwrap_or("0");
     line.split_whitespace().next().and_then(|n| n.parse().ok()).unwrap_or(0.0)
+}
+
+/// Returns the TCP segments sent in this network namespace so far.
+pub(super) fn tcp_segments() -> f64 {
+    let snmp = std::fs::read_to_string("/proc/net/snmp").unwrap_or_default();
+    let mut rows = snmp.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_whitespace);
+    let mut columns = rows.next().zip(rows.next()).into_iter().flat_map(|(a, b)| a.zip(b));
+    columns.find(|(name, _)| *name == "OutSegs").and_then(|(_, n)| n.parse().ok()).unwrap_or(0.0)
 }
 
 pub(super) fn cpu_of(pid: u32) -> f64 {

@@ -360,7 +360,8 @@ impl<S: Store> StateMachine<S> {
             self.writes.put(Space::History, stored.history_key, stored.event);
             events.push(event);
         }
-        if events.len() > 1 {
+        // A range deletion has ascending keys, so no key occurs twice in its many events.
+        if !events.is_sorted_by(|a, b| a.kv.key < b.kv.key) {
             fix_prev_pairs(&mut events);
         }
         if planted("watch: an event is dropped") && revision % 97 == 0 {
