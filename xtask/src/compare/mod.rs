@@ -46,6 +46,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// The result of one `synod bench` run.
+#[derive(Default)]
 struct Sample {
     per_second: f64,
     p99_ms: f64,

@@ -190,6 +190,7 @@ pub(super) fn measure(
         per_second: number("per_second"),
         p99_ms: number("p99_ms"),
         cpu_s_per_1000: spent * 1_000.0 / number("ok").max(1.0),
+        ..Sample::default()
     })
 }
 
