@@ -43,7 +43,12 @@ fn measure(synod: &Path, seconds: &str, cpu: &dyn Fn() -> f64) -> Result<Vec<Sam
         let number = |name: &str| line[name].as_f64().unwrap_or(0.0);
         let requests = number("per_second") * (number("seconds") + 1.0);
         let cpu_s_per_1000 = (cpu() - before) * 1_000.0 / requests.max(1.0);
-        Ok(Sample { per_second: number("per_second"), p99_ms: number("p99_ms"), cpu_s_per_1000, ..Sample::default() })
+        Ok(Sample {
+            per_second: number("per_second"),
+            p99_ms: number("p99_ms"),
+            cpu_s_per_1000,
+            ..Sample::default()
+        })
     };
     ROWS.iter().map(row).collect()
 }
