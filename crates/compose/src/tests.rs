@@ -2,7 +2,7 @@
 
 use crate::{Action, Finding, ImageSource, Input, Project, Variables, active_jobs, orphans, plan};
 use std::collections::BTreeMap;
-use synod_jobs::{Job, JobRecord, JobSnapshot, Rollout, Stored, VolumeMount};
+use synod_jobs::{Job, JobRecord, JobSnapshot, Stored, VolumeMount};
 
 const SHOP: &str = r#"
 x-common: &common
@@ -166,8 +166,7 @@ fn malformed_files_are_refused() {
 fn cluster(jobs: impl IntoIterator<Item = Job>) -> JobSnapshot {
     let stored = |job: Job| {
         let name = job.name.clone();
-        let record =
-            JobRecord { job, submitted_ms: 0, stopped: false, rollout: Rollout::default() };
+        let record = JobRecord { job, ..JobRecord::default() };
         (name, Stored { record, created: 1, modified: 1, session: 0 })
     };
     JobSnapshot { jobs: jobs.into_iter().map(stored).collect(), ..JobSnapshot::default() }

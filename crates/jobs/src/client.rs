@@ -91,15 +91,18 @@ impl JobClient {
         self.client.mirror(keys::ROOT)
     }
 
-    /// Submits a job, replacing a finished job of the same name.
+    /// Submits a job, replacing a finished or a scheduled job of the same name.
     pub async fn submit(&self, job: &Job) -> Result<(), JobError> {
         job.validate().map_err(JobError::Invalid)?;
-        let job = &pin_image(&self.client, job.clone()).await?;
+        let job = job.clone().with_zone_rules().map_err(JobError::Invalid)?;
+        let job = &pin_image(&self.client, job).await?;
         let key = keys::job(&job.name);
         for _ in 0..ATTEMPTS_MAX {
             let view = self.view().await?;
             let before = view.jobs.get(&job.name);
-            if let Some(stored) = before.filter(|stored| !view.has_ended(&stored.record)) {
+            if let Some(stored) = before.filter(|stored| {
+                !view.has_ended(&stored.record) && !stored.record.is_replaceable_by(job)
+            }) {
                 let name = job.name.clone();
                 return Err(if stored.record.stopped {
                     JobError::Stopping(name)

@@ -28,6 +28,7 @@ pub mod model;
 mod node;
 mod node_records;
 mod scheduler;
+mod time_zones;
 
 pub use agent::directory::RELAY_SECRET_PATH;
 pub use agent::machine_settings::MachineSettings;
@@ -39,6 +40,7 @@ pub use clock::now_ms;
 pub use model::autoscale::{BalancerLoad, DEFAULT_TARGET_REQUESTS, ScalingPolicy};
 pub use model::autoscale_latency::Latency;
 pub use model::backoff::RestartBackoff;
+pub use model::calendar::ZoneRules;
 pub use model::canary::RequestCounts;
 pub use model::custom_metric::CustomMetric;
 pub use model::detail::{FinishedRun, JobDetail, TaskDetail};
@@ -53,10 +55,12 @@ pub use model::records::{
     Attempt, ExtraAllocation, Grant, JobRecord, LicencePool, NodeOffer, RunEnd, StopReason,
     TaskRecord, TaskState,
 };
+pub use model::release::ReleaseStep;
 pub use model::report::{
     ClusterReport, JobReport, JobTotals, NodeReport, QueueReport, ServiceStatus,
 };
 pub use model::rollout::{Rollout, RolloutFailure, ServiceVersion};
+pub use model::schedule::{MissedRuns, Overlap, Schedule, ScheduleState, SkipReason};
 pub use model::snapshot::{JobSnapshot, Stored};
 pub use model::spec::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};
 pub use model::volume::{VolumeKey, VolumeRecord};

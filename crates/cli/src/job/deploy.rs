@@ -262,6 +262,9 @@ pub(super) async fn scale(
         ));
     }
     let change = |current: Option<&Job>| {
+        if current.is_some_and(|job| job.every_node) {
+            return Err(format!("{name} runs on every node, so it has no count to set"));
+        }
         apply_scaling(require_service(name, current)?, Some(count), ScalingTargets::default())
     };
     let version = with_timeout(connect, jobs.deploy(name, false, change)).await?;
@@ -339,6 +342,13 @@ pub(super) async fn wait_healthy(
             return Err(format!("job {name:?} was stopped"));
         }
         if let Some(failed) = rollout.failed.as_ref().filter(|failed| failed.version == version) {
+            if rollout.version == version {
+                return Err(format_failure(
+                    name,
+                    failed,
+                    "no instance starts until you deploy again",
+                ));
+            }
             let next = format!("the previous version keeps running (version {})", rollout.version);
             return Err(format_failure(name, failed, &next));
         }
@@ -348,7 +358,7 @@ pub(super) async fn wait_healthy(
                 rollout.version
             ));
         }
-        if !rollout.in_progress && view.healthy_count(record) == record.job.count as usize {
+        if !rollout.in_progress && view.healthy_count(record) == view.desired_count(&record.job) {
             print_deployed(connect, name, version, &instance_nodes(&view, record));
             return Ok(());
         }
@@ -397,15 +407,15 @@ impl RolloutProgress {
     /// Reports how many instances are healthy and what blocks the rest, without repeats.
     fn report(&mut self, view: &JobSnapshot, known: &Stored<JobRecord>) {
         let (record, name) = (&known.record, &known.record.job.name);
-        let healthy = view.healthy_count(record);
+        let (healthy, desired) = (view.healthy_count(record), view.desired_count(&record.job));
         if std::mem::replace(&mut self.healthy, healthy) != healthy && healthy > 0 {
-            note(&format!("{healthy} of {} instances are healthy", record.job.count));
+            note(&format!("{healthy} of {desired} instances are healthy"));
             self.started = Instant::now();
         }
         if self.started.elapsed() < REPORT_DELAY {
             return;
         }
-        let mut message = Vec::new();
+        let mut message = Vec::from_iter(show::describe_release_step(record));
         if let Some(reason) = view
             .explain_pending(known)
             .or_else(|| view.explain_blocked_drain(name, now_ms()))
@@ -419,7 +429,7 @@ impl RolloutProgress {
                 message.push(format!("{name}/{number} is not healthy yet: {}", task.health_error));
             }
         }
-        if healthy == record.job.count as usize && record.rollout.previous.is_none() {
+        if healthy == desired && record.rollout.previous.is_none() {
             message.push(format!(
                 "all instances of {name} are healthy, but the scheduler has not confirmed it: it may be \
                  of an older release"

@@ -160,19 +160,29 @@ pub(super) fn label(block: &Block) -> Outcome<String> {
 fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<Job> {
     let kind = block.body.attributes().find(|a| a.key() == "type").map(text).transpose()?;
     let name = label(&block)?;
-    let mut job = match kind.map_or(is_service, |kind| kind == "service") {
+    let mut job = match kind.map_or(is_service, |kind| kind != "batch") {
         true => default_service(&name),
         false => Job { name, ..Job::default() },
     };
     let mut groups = 0;
-    let known =
-        ["type", "priority", "queue", "strategy", "kind", "constraint", "affinity", "group"];
+    let known = [
+        "type",
+        "priority",
+        "queue",
+        "strategy",
+        "kind",
+        "constraint",
+        "affinity",
+        "periodic",
+        "group",
+    ];
     for structure in block.body {
         match &structure {
             Structure::Attribute(a) => match a.key() {
                 "type" => match &*text(a)? {
                     "batch" => job.is_service = false,
                     "service" => job.is_service = true,
+                    "system" => job.every_node = true,
                     other => {
                         return Err(format!(
                             "type = {other:?}: \"batch\" and \"service\" are known here"
@@ -190,6 +200,7 @@ fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<
             Structure::Block(b) => match b.identifier() {
                 "constraint" => job.constraints.push(parse_constraint(b)?),
                 "affinity" => job.preferences.affinities.push(parse_affinity(b)?),
+                "periodic" => job.schedule = Some(super::schedule::parse_periodic(b)?),
                 "group" => {
                     groups += 1;
                     parse_group(b, &mut job, notes)?;
@@ -376,7 +387,7 @@ pub(super) fn text(attribute: &Attribute) -> Outcome<String> {
     })
 }
 
-fn boolean(attribute: &Attribute) -> Outcome<bool> {
+pub(super) fn boolean(attribute: &Attribute) -> Outcome<bool> {
     match attribute.expr() {
         Expression::Bool(truth) => Ok(*truth),
         _ => Err(format!("{} is true or false", attribute.key())),

@@ -49,6 +49,17 @@ pub(super) struct ServiceArgs {
     /// During an update, stop each instance before its replacement starts
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     stop_first: Option<bool>,
+    /// Shell command that runs once for each new version, such as a database migration. The version
+    /// starts only if it succeeds; '' removes it
+    #[arg(long, value_name = "COMMAND")]
+    release_command: Option<String>,
+    /// Run one instance on every machine that meets the constraints, instead of --count
+    #[arg(long, conflicts_with = "count", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    every_node: Option<bool>,
+    /// Restart an instance that has been unhealthy for this long, such as 1m; 0s turns it off
+    /// [default: off]
+    #[arg(long, value_parser = parse_millis, value_name = "DURATION")]
+    restart_unhealthy: Option<u64>,
     /// Interval between health checks [default: 2s]
     #[arg(long, value_parser = parse_millis, value_name = "DURATION")]
     check_interval: Option<u64>,
@@ -64,7 +75,8 @@ pub(super) struct ServiceArgs {
 }
 
 /// Argument IDs of the flags of `synod deploy` that need a port.
-const PORT_ARG_IDS: [&str; 8] = [
+const PORT_ARG_IDS: [&str; 9] = [
+    "restart_unhealthy",
     "ports",
     "hosts",
     "check_path",
@@ -89,7 +101,16 @@ impl ServiceArgs {
         // The order must not make a new version.
         job.volumes.sort_by(|a, b| a.name.cmp(&b.name));
         job.stop_first = self.stop_first.unwrap_or(job.stop_first);
+        job.every_node = self.every_node.unwrap_or(job.every_node);
+        if let Some(script) = &self.release_command {
+            let words = ["/bin/sh", "-c", script.as_str()].map(str::to_owned);
+            job.release_command = if script.is_empty() { Vec::new() } else { words.to_vec() };
+        }
+        if let Some(limit_ms) = self.restart_unhealthy {
+            job.restart_unhealthy_ms = (limit_ms > 0).then_some(limit_ms);
+        }
         if self.no_port {
+            job.restart_unhealthy_ms = None;
             job.extras.ports.clear();
             return Job { tcp: false, check_path: None, check: CheckSettings::default(), ..job };
         }

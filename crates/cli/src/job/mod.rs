@@ -13,6 +13,7 @@ mod nodes;
 pub(crate) mod output;
 mod placement_bench;
 mod scaling;
+mod schedule;
 mod show;
 mod spec_args;
 mod volume_command;
@@ -104,6 +105,14 @@ enum JobCommand {
     Restart {
         /// Service or job name
         job: String,
+    },
+    /// Start a run of a scheduled job now, and stream its output until it finishes
+    Trigger {
+        /// Job name
+        job: String,
+        /// Return without waiting for the run to finish
+        #[arg(long)]
+        detach: bool,
     },
     /// Drain a node: move services elsewhere first, let jobs finish, and start no new tasks
     Drain(drain::DrainArgs),
@@ -210,14 +219,13 @@ impl JobArgs {
         match self.command {
             JobCommand::Run { spec, detach, anyway: force } => {
                 let job = submit(&connect, &jobs, *spec, force).await?;
-                if detach {
-                    show::print_submitted(&connect, &job.name);
-                    return Ok(());
-                }
-                match logs::follow_until_done(&connect, &jobs, &job.name).await? {
-                    0 => Ok(()),
-                    code => terminal::exit(code),
-                }
+                schedule::describe_next_run(&job).iter().for_each(|text| note(text));
+                follow_job(&connect, &jobs, &job.name, detach || job.schedule.is_some()).await
+            }
+            JobCommand::Trigger { job, detach } => {
+                let run = schedule::run_now(&with_timeout(&connect, jobs.view()).await?, &job)?;
+                with_timeout(&connect, jobs.submit(&run)).await?;
+                follow_job(&connect, &jobs, &run.name, detach).await
             }
             JobCommand::Plan(spec) => {
                 let view = with_timeout(&connect, jobs.view()).await?;
@@ -286,6 +294,18 @@ impl JobArgs {
             | JobCommand::Contain { .. }
             | JobCommand::Trial(_) => Ok(()),
         }
+    }
+}
+
+/// Streams a submitted job's output and exits as the job does. With `detach`, only prints its name.
+async fn follow_job(connect: &ConnectArgs, jobs: &JobClient, name: &str, detach: bool) -> Outcome {
+    if detach {
+        show::print_submitted(connect, name);
+        return Ok(());
+    }
+    match logs::follow_until_done(connect, jobs, name).await? {
+        0 => Ok(()),
+        code => terminal::exit(code),
     }
 }
 

@@ -4,8 +4,8 @@ use crate::Outcome;
 use crate::client::{ConnectArgs, display_inline};
 use serde_json::{Value, json};
 use synod_jobs::{
-    Attempt, CustomMetric, Job, JobRecord, JobSnapshot, Rollout, ScalingPolicy, Stored, TaskRecord,
-    now_ms,
+    Attempt, CustomMetric, Job, JobRecord, JobSnapshot, ReleaseStep, Rollout, ScalingPolicy,
+    Stored, TaskRecord, now_ms,
 };
 use synod_jobs_placement::Explanation;
 use synod_supervisor::{line, printable};
@@ -127,10 +127,17 @@ fn job_json(view: &JobSnapshot, known: &Stored<JobRecord>) -> Value {
         let record: Option<&TaskRecord> = view.task(&job.job.name, number);
         json!({ "task": number, "record": record })
     };
+    let run = |run: &Stored<JobRecord>| {
+        let state = JobSnapshot::status_word(&run.record, view.task_counts(&run.record));
+        json!({ "job": run.record.job.name, "state": state })
+    };
+    let runs = || view.runs_of(&job.job.name).into_iter().map(&run).collect::<Vec<_>>();
     json!({
         "job": job.job, "state": JobSnapshot::status_word(job, counts), "submitted_ms": job.submitted_ms,
         "waiting": waiting, "running": running, "done": done, "failed": failed,
-        "tasks": (0..job.job.count).map(task).collect::<Vec<_>>(),
+        "tasks": (0..view.shown_tasks(job).min(job.job.count)).map(task).collect::<Vec<_>>(),
+        "schedule": job.job.schedule.as_ref().map(|_| &job.schedule),
+        "runs": job.job.schedule.as_ref().map(|_| runs()),
         "why": view.explain_pending(known).as_ref().map(reason_json),
         "rollout": job.job.is_service.then_some(&job.rollout),
         "open_requests": job.job.scaling.as_ref().and_then(|_| view.in_flight(&job.job.name)),
@@ -141,7 +148,7 @@ fn job_json(view: &JobSnapshot, known: &Stored<JobRecord>) -> Value {
 /// Prints a service's current version and the versions it can revert to.
 fn print_versions(
     name: &str,
-    Rollout { version, in_progress: open, previous: before, failed, past }: &Rollout,
+    Rollout { version, in_progress: open, previous: before, failed, past, .. }: &Rollout,
 ) {
     let before = before.as_ref().filter(|_| *open);
     match before {
@@ -158,11 +165,20 @@ fn print_versions(
     }
     if let Some(failed) = failed {
         line!(
-            "  version {} was rolled back: {}",
+            "  version {} {}: {}",
             failed.version,
+            if failed.version == *version { "cannot start" } else { "was rolled back" },
             display_inline(failed.why.as_bytes())
         );
     }
+}
+
+/// Describes the release step that a service waits for, if any.
+pub(super) fn describe_release_step(record: &JobRecord) -> Option<String> {
+    let (step, version) = (record.job.release_job_name(), record.rollout.version);
+    record.rollout.release.filter(|state| *state != ReleaseStep::Failed).map(|_| {
+        format!("version {version} waits for its release command: `synod job status {step}`")
+    })
 }
 
 /// Prints a job's full status.
@@ -209,8 +225,12 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
     }
     if job.job.is_service {
         print_versions(name, &job.rollout);
+        if let Some(text) = describe_release_step(job) {
+            line!("  {text}");
+        }
         super::volume_command::print_for_job(view, name);
     }
+    super::schedule::print_status(view, job);
     // For a long-running service, only recent runs are relevant.
     let runs_shown = if job.job.is_service { RUNS_SHOWN } else { usize::MAX };
     for number in 0..view.shown_tasks(job).min(TASKS_SHOWN) {

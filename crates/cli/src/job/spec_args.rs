@@ -1,6 +1,7 @@
 //! Builds a job from command-line arguments.
 
 use super::lifecycle_args::ProcessArgs;
+use super::schedule::ScheduleArgs;
 use super::{deploy, jobspec};
 use crate::Outcome;
 use clap::Args;
@@ -37,6 +38,8 @@ pub(super) struct JobSpecArgs {
     resources: ResourceArgs,
     #[command(flatten)]
     process: ProcessArgs,
+    #[command(flatten)]
+    schedule: ScheduleArgs,
     /// Number of tasks [default: 1]
     #[arg(long, value_name = "TASKS", conflicts_with = "file")]
     count: Option<u32>,
@@ -295,7 +298,7 @@ impl JobSpecArgs {
             None => self.apply_flags(like.unwrap_or_default()),
         };
         job.validate()?;
-        Ok(job)
+        job.with_zone_rules()
     }
 
     fn apply_flags(self, base: Job) -> Job {
@@ -311,6 +314,7 @@ impl JobSpecArgs {
                 format!("{program}-{:05x}", RandomState::new().hash_one(program) & 0xf_ffff)
             }),
             count: self.count.unwrap_or(requested.count),
+            schedule: self.schedule.into_schedule(),
             gang: self.together,
             run_s: self.run_time,
             reruns: self.reruns.unwrap_or(requested.reruns),

@@ -1,6 +1,7 @@
 //! Completes a task's launch spec with what has to be looked up: secrets, volumes and its user.
 
 use crate::Job;
+use crate::agent::peers;
 use crate::agent::run_as::RunAs;
 use crate::agent::shim::{LaunchSpec, WORK_DIR};
 use crate::agent::task_runner::{AgentContext, TaskRunner};
@@ -10,13 +11,14 @@ use std::os::unix::fs::{chown, symlink};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// Adds the job's secrets, volumes and user to `spec`.
+/// Adds the job's secrets, peers, volumes and user to `spec`.
 pub(crate) async fn complete(
     runner: &TaskRunner,
     job: &Job,
     spec: &mut LaunchSpec,
 ) -> Result<(), String> {
     spec.env.extend(read_env(&runner.shared, job).await?);
+    spec.env.extend(peers::environment(runner, job).await?);
     for mount in &job.volumes {
         let dir = volumes::open(runner, &mount.name).await?;
         let path = match job.image {

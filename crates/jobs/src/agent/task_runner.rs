@@ -5,10 +5,11 @@ use crate::agent::cgroups::{Cgroup, ParentCgroup, ResourceLimits};
 use crate::agent::container::{Container, ContainerSupport, Prepared};
 use crate::agent::isolated::IsolatedInstance;
 use crate::agent::launch;
-use crate::agent::registration::{CheckStatus, InstanceSpec, Registration, host_of, instance_name};
+use crate::agent::registration::{InstanceSpec, Registration, host_of, instance_name};
 use crate::agent::shim::{LaunchSpec, ShimCommand, ShimReport, WORK_DIR};
 use crate::agent::shim_handle::ShimHandle;
 use crate::agent::start_queue;
+use crate::agent::task_health::{TaskHealth, next_health};
 use crate::model::records::{decode, encode};
 use crate::model::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use crate::model::runs::run_name;
@@ -36,8 +37,6 @@ const SHUTDOWN_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Connection drain timeouts for a service instance: normally, and at node shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// An instance without a port is healthy once it has run this long, so a crash at start is not.
-const PORTLESS_START_MS: u64 = 1_000;
 /// A task's default `PATH`, used if this process has none.
 const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
@@ -142,24 +141,25 @@ impl TaskRunner {
     /// Reads the job and the task's record. Releases the grant and returns `None` if the task
     /// cannot start.
     async fn prepare(&self) -> Option<(Job, Option<TaskRecord>)> {
-        let Some(job) = self.read::<JobRecord>(&keys::job(&self.job)).await else {
+        let Some(record) = self.read::<JobRecord>(&keys::job(&self.job)).await else {
             // The job was deleted manually.
             self.write(Vec::new(), true).await;
             return None;
         };
         let previous = self.read::<TaskRecord>(&keys::task(&self.job, self.task)).await;
-        if self.grant.version != 0 && self.grant.version != job.rollout.version {
+        let is_granted = |(version, _): &(u64, &Job)| [0, *version].contains(&self.grant.version);
+        let Some((_, job)) = record.runnable().filter(is_granted) else {
             // The job changed since placement and may need a different node.
             let waits = encode(&TaskRecord::transition(previous.as_ref(), TaskState::Waiting));
             let key = keys::task(&self.job, self.task);
             self.write(vec![Change::Put(key, waits, 0)], true).await;
             return None;
-        }
+        };
         if let Some(port) = first_busy_port(&self.grant.extras.ports) {
-            self.handle_busy_port(&job.job, previous.as_ref(), port).await;
+            self.handle_busy_port(job, previous.as_ref(), port).await;
             return None;
         }
-        Some((job.job, previous))
+        Some((Job { count: record.job.count, ..job.clone() }, previous))
     }
 
     async fn execute(
@@ -195,7 +195,9 @@ impl TaskRunner {
             format!("port {port} of {node} is in use by a process that Synod did not start");
         let end = RunEnd::NotStarted { error };
         let key = keys::task(&self.job, self.task);
-        if job.extras.ports.iter().any(|wanted| wanted.number == Some(port)) {
+        // An instance with volumes keeps its ports, because its peers know them.
+        let is_static = job.extras.ports.iter().any(|wanted| wanted.number == Some(port));
+        if is_static || !job.volumes.is_empty() {
             let run = RunOutcome::Ended { end, stderr: String::new() };
             let record = self.finish_record(job, previous, run, None);
             return self.write(vec![Change::Put(key, encode(&record), 0)], true).await;
@@ -378,7 +380,9 @@ impl TaskRunner {
         let mut status_write: PendingFuture<'_> = None;
         // The connection drain that precedes the stop signal.
         let mut draining: PendingFuture<'_> = None;
-        let outcome = loop {
+        // The outcome to record if the instance is stopped because it hangs.
+        let mut hung = None;
+        let mut outcome = loop {
             if let (true, None, Some(since_ms)) = (is_dirty, &status_write, started) {
                 is_dirty = false;
                 status_write =
@@ -411,6 +415,12 @@ impl TaskRunner {
                 checked = next_health(&mut instance, starting) => {
                     (health, is_dirty) = (health.updated(checked), true);
                 }
+                () = health.wait_until_hung(job, &self.shared.session), if instance.is_some() => {
+                    hung = Some(RunEnd::Unhealthy { error: health.error.clone() });
+                    if let Some(instance) = instance.take() {
+                        draining = Some(Box::pin(instance.deregister(SHUTDOWN_DRAIN_TIMEOUT)));
+                    }
+                }
                 () = await_pending(&mut draining) => {
                     draining = None;
                     shim.send(&ShimCommand::Stop).await;
@@ -440,6 +450,10 @@ impl TaskRunner {
         };
         drop(instance);
         shim.kill().await;
+        if let (Outcome::Finished(RunOutcome::Ended { end, .. }), Some(hung)) = (&mut outcome, hung)
+        {
+            *end = hung;
+        }
         outcome
     }
 
@@ -464,10 +478,9 @@ impl TaskRunner {
     /// Returns the start time and health that a previous agent recorded for this run.
     fn recorded_status(&self, record: Option<&TaskRecord>) -> (Option<u64>, TaskHealth) {
         match record.map(|record| (&record.state, record)) {
-            Some((TaskState::Running { token, since_ms, .. }, record)) if *token == self.token => (
-                Some(*since_ms),
-                TaskHealth { since_ms: record.healthy_ms, error: record.health_error.clone() },
-            ),
+            Some((TaskState::Running { token, since_ms, .. }, record)) if *token == self.token => {
+                (Some(*since_ms), TaskHealth::recorded(record))
+            }
             _ => (None, TaskHealth::default()),
         }
     }
@@ -634,37 +647,6 @@ enum Outcome {
     Abandoned,
     /// The task is handed over to the next agent.
     HandedOver(Box<Handover>),
-}
-
-/// A task's last known health.
-#[derive(Clone, Debug, Default)]
-struct TaskHealth {
-    /// The time it became healthy, if it is.
-    since_ms: Option<u64>,
-    /// The health check's error.
-    error: String,
-}
-
-impl TaskHealth {
-    fn updated(&self, checked: CheckStatus) -> TaskHealth {
-        let is_healthy = matches!(checked, Some(Ok(())));
-        let since_ms = is_healthy.then(|| self.since_ms.unwrap_or_else(now_ms));
-        TaskHealth { since_ms, error: checked.and_then(Result::err).unwrap_or_default() }
-    }
-}
-
-/// Waits for an instance's health to change. `starting` is the start time of an instance without a
-/// port that is not healthy yet.
-async fn next_health(instance: &mut Option<Registration>, starting: Option<u64>) -> CheckStatus {
-    match (instance, starting) {
-        (Some(instance), _) => instance.health_changed().await,
-        (None, Some(since_ms)) => {
-            let left = PORTLESS_START_MS.saturating_sub(now_ms().abs_diff(since_ms));
-            tokio::time::sleep(Duration::from_millis(left)).await;
-            Some(Ok(()))
-        }
-        (None, None) => std::future::pending().await,
-    }
 }
 
 /// Awaits the future, or waits forever if there is none.

@@ -3,8 +3,9 @@
 use crate::model::records::encode;
 use crate::model::snapshot::reservation_id;
 use crate::{
-    Attempt, ExtraAllocation, Grant, JobEvent, JobSnapshot, RunEnd, StopReason, Stored, TaskRecord,
-    TaskState, VolumeKey, VolumeRecord, model::drain, model::keys, model::rollout,
+    Attempt, ExtraAllocation, Grant, Job, JobEvent, JobRecord, JobSnapshot, RunEnd, StopReason,
+    Stored, TaskRecord, TaskState, VolumeKey, VolumeRecord, model::drain, model::keys,
+    model::rollout, model::schedule,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use synod_client::{Change, Condition};
@@ -17,6 +18,9 @@ use synod_jobs_placement::{
 const PLACEMENTS_MAX: usize = 40;
 /// Maximum volumes per placement transaction. Each may need one more write.
 const VOLUMES_MAX: usize = 40;
+/// Maximum instances per transaction that return to their volumes. Each volume may need one more
+/// condition.
+const RETURNS_MAX: usize = 10;
 /// Maximum transactions per scheduling round. The rest wait for the next round.
 const TRANSACTIONS_MAX: usize = 200;
 /// A task that ran this long is not what crashes its nodes, so its loss count resets.
@@ -46,10 +50,15 @@ pub(crate) fn decide(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
     // Place tasks only after lost ones have been marked as pending.
     if txns.is_empty() {
         let state = view.cluster_state(now_ms);
-        let plan = plan(&state, PLACEMENTS_MAX);
-        txns.extend(preempt_victims(view, &state, &plan));
-        txns.extend(place_tasks(view, &state, &plan));
+        if let Some(txn) = return_to_volumes(view, &state) {
+            txns.push(txn);
+        } else {
+            let plan = plan(&state, PLACEMENTS_MAX);
+            txns.extend(preempt_victims(view, &state, &plan));
+            txns.extend(place_tasks(view, &state, &plan));
+        }
     }
+    txns.extend(schedule::transactions(view, now_ms));
     txns.extend(prune_finished_jobs(view));
     txns.truncate(TRANSACTIONS_MAX);
     txns
@@ -174,6 +183,17 @@ fn stop_unwanted_tasks(view: &JobSnapshot) -> Vec<Transaction> {
     over.map(|(placement, grant)| request_stop(placement, grant, StopReason::Stopped)).collect()
 }
 
+/// Places the instances whose volumes exist, before any other task can take their room.
+fn return_to_volumes(view: &JobSnapshot, state: &ClusterState) -> Option<Transaction> {
+    let returning = state.pending.iter().filter(|request| view.returns_to_volumes(request));
+    let pending: Vec<PlacementRequest> = returning.cloned().collect();
+    if pending.is_empty() {
+        return None;
+    }
+    let state = ClusterState { pending, ..state.clone() };
+    place_tasks(view, &state, &plan(&state, RETURNS_MAX))
+}
+
 fn preempt_victims(view: &JobSnapshot, state: &ClusterState, plan: &Plan) -> Vec<Transaction> {
     let txn = |by: &String, victim: usize| {
         let victim = &state.running[victim];
@@ -234,19 +254,30 @@ impl<'a> PlacementBuilder<'a> {
         PlacementBuilder { view, now_ms, expected, changes, events, volumes }
     }
 
-    /// Assigns volumes to a task, and records the new ones. Returns `false` if the task has to wait
-    /// for the next round.
-    fn claim_volumes(&mut self, names: &[String], number: u32, node: &str) -> bool {
-        let wanted: Vec<VolumeKey> = names.iter().map(|name| (name.clone(), number)).collect();
+    /// Assigns a task its volumes, and records its address and dynamic ports with them. Returns
+    /// `false` if the task has to wait for the next round.
+    fn claim_volumes(&mut self, job: &Job, number: u32, node: &str, ports: &[u16]) -> bool {
+        let wanted: Vec<VolumeKey> = job.volumes.iter().map(|v| (v.name.clone(), number)).collect();
         let is_taken = wanted.iter().any(|key| self.volumes.contains(key));
         if is_taken || self.volumes.len() + wanted.len() > VOLUMES_MAX {
             return false;
         }
+        let view = self.view;
         for key in wanted {
-            if !self.view.volumes.contains_key(&key) {
-                let (node, created_ms) = (node.to_owned(), self.now_ms);
-                let record = VolumeRecord { node, created_ms, initialized: false, removing: false };
-                self.changes.push(Change::Put(keys::volume(&key.0, number), encode(&record), 0));
+            let stored = view.volumes.get(&key);
+            let (node, created_ms) = (node.to_owned(), self.now_ms);
+            let new = || VolumeRecord { node, created_ms, ..VolumeRecord::default() };
+            let mut record = stored.map_or_else(new, |stored| stored.record.clone());
+            if let Some(offer) = view.offers.get(&record.node) {
+                record.address.clone_from(&offer.record.address);
+                record.machine.clone_from(&offer.record.machine);
+            }
+            let dynamic = job.extras.ports.iter().zip(ports).filter(|(p, _)| p.number.is_none());
+            record.ports = dynamic.map(|(port, number)| (port.name.clone(), *number)).collect();
+            if stored.is_none_or(|stored| stored.record != record) {
+                let record_key = keys::volume(&key.0, number);
+                self.expected.extend(stored.map(|stored| (record_key.clone(), stored.modified)));
+                self.changes.push(Change::Put(record_key, encode(&record), 0));
             }
             self.volumes.insert(key);
         }
@@ -266,13 +297,18 @@ impl<'a> PlacementBuilder<'a> {
         else {
             return;
         };
-        let volumes: Vec<String> =
-            stored.record.job.volumes.iter().map(|v| v.name.clone()).collect();
-        if !self.claim_volumes(&volumes, number, node) {
+        let Some((version, spec)) = stored.record.runnable() else { return };
+        if !self.claim_volumes(spec, number, node, &allocation.ports) {
             return;
         }
         self.expected.insert(keys::offer(node), offer.modified);
         self.expected.insert(keys::job(job), stored.modified);
+        if self.view.awaits_peers(spec, number) {
+            let (job, node) = (job.clone(), node.to_owned());
+            self.events.push(JobEvent::Assigned { job, task: number, node });
+            return;
+        }
+        let volumes: Vec<String> = spec.volumes.iter().map(|v| v.name.clone()).collect();
         let before = self.view.tasks.get(&(job.clone(), number));
         let key = keys::task(job, number);
         self.expected.insert(key.clone(), before.map_or(0, |stored| stored.modified));
@@ -286,7 +322,7 @@ impl<'a> PlacementBuilder<'a> {
             since_ms: self.now_ms,
             ends_ms: run_ms.map(|run| self.now_ms.saturating_add(run)),
             stop_reason: None,
-            version: stored.record.rollout.version,
+            version,
             extras: ExtraAllocation { volumes, ..ExtraAllocation::from_allocation(allocation) },
         };
         // The grant expires with the agent's session.
@@ -333,19 +369,24 @@ fn prune_finished_jobs(view: &JobSnapshot) -> Vec<Transaction> {
         view.jobs.iter().filter(|(_, stored)| view.has_ended(&stored.record)).collect();
     ended.sort_by_key(|(_, stored)| stored.modified);
     let old = ended.len().saturating_sub(FINISHED_JOBS_MAX);
-    let txn = |(job, stored): &(&String, &Stored<_>)| Transaction {
-        events: vec![JobEvent::Pruned { job: (*job).clone() }],
+    ended[..old].iter().map(|(_, stored)| prune_job(stored)).collect()
+}
+
+/// Builds the transaction that deletes a finished job.
+pub(crate) fn prune_job(stored: &Stored<JobRecord>) -> Transaction {
+    let job = &stored.record.job.name;
+    Transaction {
+        events: vec![JobEvent::Pruned { job: job.clone() }],
         conditions: vec![Condition::Modified(keys::job(job), stored.modified)],
         changes: vec![Change::Delete(keys::job(job)), Change::DeleteAll(keys::tasks(job))],
-    };
-    ended[..old].iter().map(txn).collect()
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::NodeOffer;
     use crate::model::fake_keyspace::FakeKeyspace;
-    use crate::{Job, JobRecord, NodeOffer, Rollout};
     use synod_base::Rng;
 
     const NODES: i64 = 4;
@@ -370,8 +411,7 @@ mod tests {
             reruns: 1_000,
             ..Job::default()
         };
-        let record =
-            JobRecord { job, submitted_ms: 0, stopped: false, rollout: Rollout::default() };
+        let record = JobRecord { job, ..JobRecord::default() };
         keys.put(keys::job(&name), encode(&record), 0);
     }
 
@@ -485,8 +525,7 @@ mod tests {
         for (expected, ends) in [(true, false), (false, true)] {
             let mut keys = FakeKeyspace::default();
             let job = Job { name: "a".into(), reruns: 3, ..Job::default() };
-            let record =
-                JobRecord { job, submitted_ms: 0, stopped: false, rollout: Rollout::default() };
+            let record = JobRecord { job, ..JobRecord::default() };
             keys.put(keys::job("a"), encode(&record), 0);
             for turn in 1..=20 {
                 let now = turn * 60_000;
@@ -519,8 +558,7 @@ mod tests {
             let mut keys = FakeKeyspace::default();
             offer(&mut keys, 0, 7);
             let job = Job { name: "a".into(), reruns, ..Job::default() };
-            let record =
-                JobRecord { job, submitted_ms: 0, stopped: false, rollout: Rollout::default() };
+            let record = JobRecord { job, ..JobRecord::default() };
             keys.put(keys::job("a"), encode(&record), 0);
             for txn in decide(&keys.snapshot(), 1) {
                 assert!(keys.write(&txn.conditions, txn.changes));

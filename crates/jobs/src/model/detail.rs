@@ -69,6 +69,10 @@ impl JobSnapshot {
         let backoff_ms =
             task.and_then(|task| task.backoff.as_ref()).map(|backoff| backoff.remaining_ms(now_ms));
         match task.map(|task| &task.state) {
+            _ if self.is_vacant(&job.job, number) => "vacant: no machine needs it".into(),
+            None if !job.stopped && self.awaits_peers(&job.job, number) => {
+                "waits until all instances have a machine".into()
+            }
             None | Some(TaskState::Waiting) if job.stopped => match backoff_ms {
                 Some(_) => "stopped before it ran again".into(),
                 None => "stopped before it began".into(),

@@ -54,8 +54,9 @@ impl JobSnapshot {
     /// Whether this is an instance on a drained node that has to stop before its replacement starts.
     /// It must not stop unless the replacement has room.
     fn must_stop_to_move(&self, (node, job, _): &GrantKey) -> bool {
-        let moves =
-            |r: &JobRecord| r.job.is_service && r.job.volumes.is_empty() && self.stops_first(r);
+        let moves = |r: &JobRecord| {
+            r.job.is_service && !r.job.every_node && r.job.volumes.is_empty() && self.stops_first(r)
+        };
         self.drains.contains_key(node)
             && self.jobs.get(job).is_some_and(|known| moves(&known.record))
     }
@@ -106,7 +107,13 @@ impl JobSnapshot {
 
     /// Why an update in place leaves an old instance running, if the new version has no room.
     pub fn explain_blocked_update(&self, job: &str, now_ms: u64) -> Option<Explanation> {
-        let record = &self.jobs.get(job).filter(|known| self.stops_first(&known.record))?.record;
+        let record = &self
+            .jobs
+            .get(job)
+            .filter(|known| {
+                known.record.rollout.release.is_none() && self.stops_first(&known.record)
+            })?
+            .record;
         let (place, _) = self.grants.iter().find(|(place, grant)| {
             place.1 == job
                 && grant.record.version != record.rollout.version

@@ -1,7 +1,7 @@
 //! Log events that record each decision and its reason.
 
 use crate::model::drain::DRAIN_PREEMPTOR;
-use crate::{ExtraAllocation, RolloutFailure, RunEnd, StopReason};
+use crate::{ExtraAllocation, RolloutFailure, RunEnd, SkipReason, StopReason};
 use std::fmt;
 
 /// A scheduler decision or an agent's observation.
@@ -126,6 +126,59 @@ pub enum JobEvent {
         /// The failure.
         failed: RolloutFailure,
     },
+    /// A run of a scheduled job was submitted.
+    RunSubmitted {
+        /// The scheduled job.
+        job: String,
+        /// The run's job name.
+        run: String,
+    },
+    /// A run of a scheduled job was skipped.
+    RunSkipped {
+        /// The scheduled job.
+        job: String,
+        /// The name that the run would have had.
+        run: String,
+        /// The reason.
+        why: SkipReason,
+    },
+    /// A service's release step was submitted.
+    ReleaseSubmitted {
+        /// The service name.
+        job: String,
+        /// The version that waits for the step.
+        version: u64,
+    },
+    /// A service's release step succeeded, so its rollout starts.
+    ReleaseSucceeded {
+        /// The service name.
+        job: String,
+        /// The version.
+        version: u64,
+    },
+    /// A service's release step failed.
+    ReleaseFailed {
+        /// The service name.
+        job: String,
+        /// The failure.
+        failed: RolloutFailure,
+    },
+    /// The machines of a service that runs on every node changed.
+    NodesChanged {
+        /// The service name.
+        job: String,
+        /// The number of instances that it should have.
+        count: usize,
+    },
+    /// An instance with volumes got its node, and waits for its peers to get theirs.
+    Assigned {
+        /// The service name.
+        job: String,
+        /// The instance's number.
+        task: u32,
+        /// The node.
+        node: String,
+    },
     /// A task started.
     Started {
         /// The job name.
@@ -217,6 +270,13 @@ impl JobEvent {
             JobEvent::Surplus { .. } => "task_surplus",
             JobEvent::Updated { .. } => "service_updated",
             JobEvent::RollingBack { .. } => "service_returns",
+            JobEvent::RunSubmitted { .. } => "run_submitted",
+            JobEvent::RunSkipped { .. } => "run_skipped",
+            JobEvent::ReleaseSubmitted { .. } => "release_submitted",
+            JobEvent::ReleaseSucceeded { .. } => "release_succeeded",
+            JobEvent::ReleaseFailed { .. } => "release_failed",
+            JobEvent::NodesChanged { .. } => "service_nodes_changed",
+            JobEvent::Assigned { .. } => "task_assigned",
             JobEvent::Started { .. } => "task_began",
             JobEvent::Adopted { .. } => "task_adopted",
             JobEvent::Orphaned { .. } => "task_outlived",
@@ -233,11 +293,18 @@ impl JobEvent {
             | JobEvent::Replaced { job, task, node, .. }
             | JobEvent::Moved { job, task, node }
             | JobEvent::Surplus { job, task, node }
+            | JobEvent::Assigned { job, task, node }
             | JobEvent::Started { job, task, node }
             | JobEvent::Adopted { job, task, node }
             | JobEvent::Orphaned { job, task, node }
             | JobEvent::Ended { job, task, node, .. } => (Some(job), Some(*task), Some(node)),
             JobEvent::Pruned { job }
+            | JobEvent::RunSubmitted { job, .. }
+            | JobEvent::RunSkipped { job, .. }
+            | JobEvent::ReleaseSubmitted { job, .. }
+            | JobEvent::ReleaseSucceeded { job, .. }
+            | JobEvent::ReleaseFailed { job, .. }
+            | JobEvent::NodesChanged { job, .. }
             | JobEvent::Updated { job, .. }
             | JobEvent::RollingBack { job, .. }
             | JobEvent::ScaleUpIneffective { job, .. }
@@ -332,6 +399,21 @@ impl fmt::Display for JobEvent {
                     f,
                     "rolling {job} back to version {to}, because version {version} failed: {why}"
                 )
+            }
+            JobEvent::RunSubmitted { job, run } => write!(f, "{job} is due: submitted {run}"),
+            JobEvent::RunSkipped { run, why, .. } => write!(f, "skipped {run}: {why}"),
+            JobEvent::ReleaseSubmitted { job, version } => {
+                write!(f, "version {version} of {job} waits for its release command")
+            }
+            JobEvent::ReleaseSucceeded { job, version } => {
+                write!(f, "rolling out version {version} of {job}: its release command succeeded")
+            }
+            JobEvent::ReleaseFailed { job, failed } => {
+                write!(f, "version {} of {job} does not start: {}", failed.version, failed.why)
+            }
+            JobEvent::NodesChanged { job, count } => write!(f, "{job} has {count} machines now"),
+            JobEvent::Assigned { job, task, node } => {
+                write!(f, "{job}/{task} is assigned to {node}, and waits for its peers")
             }
             JobEvent::Started { job, task, node } => write!(f, "{job}/{task} begins at {node}"),
             JobEvent::Adopted { job, task, node } => {

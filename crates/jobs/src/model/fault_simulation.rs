@@ -2,16 +2,19 @@
 //! partitioned and recover; agents restart and adopt tasks; transactions are delayed or dropped.
 //!
 //! Checks that no machine resource or licence is used twice, and that no task ends permanently
-//! unless it exits.
+//! unless it exits. A second scenario adds a scheduled job and a service with volumes, and checks
+//! that each run is submitted exactly once and that each instance stays with its data.
 
 use crate::model::decide::decide;
 use crate::model::fake_keyspace::FakeKeyspace;
 use crate::model::records::encode;
 use crate::model::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use crate::model::runs::{grants_of, rebind, run_name};
+use crate::model::spec::SERVICES_ATTRIBUTE;
+use crate::model::volume::VOLUMES_ATTRIBUTE;
 use crate::{
-    ExtraResources, GpuRequest, Grant, Job, JobRecord, JobSnapshot, LicencePool, NodeOffer, Port,
-    Rollout, RunEnd, Stored, TaskState, model::keys,
+    ExtraResources, GpuRequest, Grant, Job, JobRecord, JobSnapshot, LicencePool, NodeOffer,
+    Overlap, Port, RunEnd, Schedule, Stored, TaskState, VolumeMount, model::keys,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -33,6 +36,9 @@ const MACHINES: [&str; 4] = ["m0", "m0", "m1", "m2"];
 const PROGRAMS: usize = 3;
 /// Maximum number of unfinished jobs.
 const JOBS_MAX: usize = 10;
+/// The length of a tick, and the interval of the scheduled job, ms.
+const TICK_MS: u64 = 250;
+const INTERVAL_MS: u64 = 2_000;
 
 /// A bug injected to prove that the check can fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,6 +53,10 @@ enum Bug {
     StallEndsTask,
     /// A restarted agent adopts all tasks without checking their grants.
     AdoptsBlindly,
+    /// A run is submitted, and its schedule advanced, in separate transactions.
+    SplitsScheduleWrite,
+    /// The scheduler ignores the volumes of nodes that are down.
+    ForgetsVolumes,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -99,6 +109,10 @@ struct World {
     used: u64,
     /// The number of tasks adopted.
     adopted: u64,
+    /// How often each run of the scheduled job was submitted, by its key.
+    submitted: BTreeMap<String, u32>,
+    /// The node and the ports of every start of each instance with a volume.
+    starts: BTreeMap<u32, Vec<(usize, Vec<u16>)>>,
 }
 
 impl World {
@@ -115,6 +129,8 @@ impl World {
             bug,
             used: 0,
             adopted: 0,
+            submitted: BTreeMap::new(),
+            starts: BTreeMap::new(),
         };
         let licences = LicencePool { count: LICENCES };
         world.keys.put(keys::licences("x"), encode(&licences), 0);
@@ -132,7 +148,10 @@ impl World {
         self.sessions.insert(session, self.now);
         if let Some(machine) = MACHINES.get(number) {
             let gpu = |id: u64| Gpu { id: id.to_string(), model: "T4".into(), memory: 0 };
+            let name = number.to_string();
+            let attributes = [SERVICES_ATTRIBUTE, VOLUMES_ATTRIBUTE, ("node", name.as_str())];
             let offer = NodeOffer {
+                attributes: attributes.map(|(k, v)| (k.to_owned(), v.to_owned())).into(),
                 machine: (*machine).into(),
                 cores_milli: CORES,
                 memory: 4 << 30,
@@ -140,7 +159,7 @@ impl World {
                 ports: (1_000, 1_002),
                 ..NodeOffer::default()
             };
-            self.keys.put(keys::offer(&number.to_string()), encode(&offer), session);
+            self.keys.put(keys::offer(&name), encode(&offer), session);
         }
         Process {
             health: Health::Healthy,
@@ -176,9 +195,28 @@ impl World {
             ..Job::default()
         };
         let name = job.name.clone();
-        let record =
-            JobRecord { job, submitted_ms: 0, stopped: false, rollout: Rollout::default() };
+        let record = JobRecord { job, ..JobRecord::default() };
         self.keys.put(keys::job(&name), encode(&record), 0);
+    }
+
+    /// Submits a scheduled job, and a service with volumes.
+    fn submit_application(&mut self) {
+        let small = Job { cores_milli: 500, memory: 1 << 20, reruns: 1_000, ..Job::default() };
+        let schedule = Schedule { overlap: Overlap::Allow, ..Schedule::new("@every 2s") };
+        let report = Job { name: "report".into(), schedule: Some(schedule), ..small.clone() };
+        let ports = vec![Port { name: "peer".into(), number: None }];
+        let database = Job {
+            name: "db".into(),
+            count: 2,
+            priority: 100,
+            is_service: true,
+            volumes: vec![VolumeMount { name: "data".into(), path: String::new() }],
+            extras: ExtraResources { ports, ..ExtraResources::default() },
+            ..small
+        };
+        for job in [report, database] {
+            self.keys.put(keys::job(&job.name), encode(&JobRecord::submitted(&job, None, 0)), 0);
+        }
     }
 
     /// Injects a fault into a random process, or recovers it.
@@ -271,6 +309,9 @@ impl World {
                     .record
                     .extras
                     .to_allocation(stored.record.cores_milli, stored.record.memory);
+                if !stored.record.extras.volumes.is_empty() {
+                    self.starts.entry(*task).or_default().push((node, holds.ports.clone()));
+                }
                 let task = Some((job.clone(), *task));
                 agent.uses.insert(run, (Usage { machine: MACHINES[node], holds, task }, until));
             } else if !agent.uses.contains_key(&run) {
@@ -337,8 +378,16 @@ impl World {
 
     /// Runs a scheduler that believes it is the leader, possibly on a stale snapshot.
     fn step_scheduler(&mut self, rng: &mut Rng) {
-        let stored = if rng.below(3) == 0 { self.stale.clone() } else { self.view.clone() };
-        for mut step in decide(&stored, self.now) {
+        let mut stored = if rng.below(3) == 0 { self.stale.clone() } else { self.view.clone() };
+        if self.bug == Some(Bug::ForgetsVolumes) {
+            let JobSnapshot { volumes, offers, .. } = Rc::make_mut(&mut stored);
+            volumes.retain(|_, volume| offers.contains_key(&volume.record.node));
+        }
+        for mut step in decide(&stored, self.now * TICK_MS) {
+            if self.bug == Some(Bug::SplitsScheduleWrite) && submitted_run(&step.changes).is_some()
+            {
+                self.writes.push((step.conditions.split_off(1), vec![step.changes.remove(0)]));
+            }
             if self.bug == Some(Bug::StaleSnapshots) {
                 let turn = |c: &Condition| matches!(c, Condition::Modified(key, _) if key == keys::PLACEMENT_FENCE);
                 step.conditions.retain(|condition| !turn(condition));
@@ -360,8 +409,12 @@ impl World {
         while !self.writes.is_empty() && rng.below(5) > 0 {
             let next = rng.below(self.writes.len() as u64) as usize;
             let (conditions, changes) = self.writes.swap_remove(next);
-            if rng.below(10) > 0 {
-                self.keys.write(&conditions, changes);
+            let run = submitted_run(&changes);
+            if rng.below(10) > 0
+                && self.keys.write(&conditions, changes)
+                && let Some(run) = run
+            {
+                *self.submitted.entry(run).or_default() += 1;
             }
         }
     }
@@ -376,8 +429,38 @@ impl World {
         }
     }
 
+    /// Checks that each run that the schedule has passed was submitted exactly once.
+    fn check_schedule(&self) -> Result<(), String> {
+        let Some(stored) = self.view.jobs.get("report") else { return Ok(()) };
+        let next_ms = stored.record.schedule.next_ms.ok_or("the schedule has ended")?;
+        for number in 1..next_ms / INTERVAL_MS {
+            let run = stored.record.job.run_at(number * INTERVAL_MS).name;
+            let count = self.submitted.get(&keys::job(&run)).copied().unwrap_or(0);
+            if count != 1 {
+                return Err(format!("{run} was submitted {count} times"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that each instance with a volume has its own machine, and keeps its node and ports.
+    fn check_volumes(&self) -> Result<(), String> {
+        let mut machines = BTreeSet::new();
+        for (task, starts) in &self.starts {
+            if starts.iter().any(|start| *start != starts[0]) {
+                return Err(format!("db/{task} left its volume or its ports: {starts:?}"));
+            }
+            if !machines.insert(MACHINES[starts[0].0]) {
+                return Err(format!("db/{task} shares a machine with a peer"));
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that nothing is used twice and that every finished task succeeded.
     fn check(&mut self) -> Result<(), String> {
+        self.check_schedule()?;
+        self.check_volumes()?;
         for ((job, task), stored) in &self.view.tasks {
             if let TaskState::Ended { end, .. } = &stored.record.state
                 && !end.is_success()
@@ -419,6 +502,14 @@ impl World {
     }
 }
 
+/// Returns the key of the scheduled job's run that these changes create, if any.
+fn submitted_run(changes: &[Change]) -> Option<String> {
+    changes.iter().find_map(|change| match change {
+        Change::Put(key, ..) if key.starts_with(&keys::job("report.")) => Some(key.clone()),
+        _ => None,
+    })
+}
+
 fn failed_outcome() -> RunOutcome {
     RunOutcome::Ended { end: RunEnd::NotStarted { error: "late".into() }, stderr: String::new() }
 }
@@ -449,7 +540,18 @@ fn end_transaction(
 
 /// Simulates one cluster. Returns the numbers of resource uses and adopted tasks.
 fn simulate(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
-    let (rng, mut world) = (&mut Rng::new(seed), World::new(bug));
+    run_world(seed, World::new(bug)).map(|world| (world.used, world.adopted))
+}
+
+/// Simulates one cluster that also has a scheduled job and a service with volumes.
+fn simulate_application(seed: u64, bug: Option<Bug>) -> Result<World, String> {
+    let mut world = World::new(bug);
+    world.submit_application();
+    run_world(seed, world)
+}
+
+fn run_world(seed: u64, mut world: World) -> Result<World, String> {
+    let rng = &mut Rng::new(seed);
     for _ in 0..200 {
         world.tick();
         world.view = Rc::new(world.keys.snapshot());
@@ -467,7 +569,7 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<(u64, u64), String> {
         world.deliver_writes(rng);
         world.check().map_err(|why| format!("seed {seed}, at {}: {why}", world.now))?;
     }
-    Ok((world.used, world.adopted))
+    Ok(world)
 }
 
 #[test]
@@ -489,5 +591,26 @@ fn the_check_finds_planted_bugs() {
     for bug in bugs {
         let found = (0..60).find_map(|seed| simulate(seed, Some(bug)).err());
         assert!(found.is_some(), "{bug:?} is not found");
+    }
+}
+
+#[test]
+fn runs_start_once_and_instances_stay_with_their_volumes_under_all_faults() {
+    let (mut runs, mut starts) = (0, 0);
+    for seed in 0..30 {
+        let world = simulate_application(seed, None).unwrap_or_else(|why| panic!("{why}"));
+        runs += world.submitted.len();
+        starts += world.starts.values().map(Vec::len).sum::<usize>();
+    }
+    assert!(runs > 300 && starts > 100, "{runs} runs, {starts} starts");
+}
+
+#[test]
+fn the_check_finds_planted_schedule_and_volume_bugs() {
+    for (bug, symptom) in
+        [(Bug::SplitsScheduleWrite, "was submitted"), (Bug::ForgetsVolumes, "left its volume")]
+    {
+        let mut errors = (0..30).filter_map(|seed| simulate_application(seed, Some(bug)).err());
+        assert!(errors.any(|why| why.contains(symptom)), "{bug:?} is not found");
     }
 }

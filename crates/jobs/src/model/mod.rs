@@ -4,8 +4,10 @@ pub(crate) mod applications;
 pub(crate) mod autoscale;
 pub(crate) mod autoscale_latency;
 pub(crate) mod backoff;
+pub(crate) mod calendar;
 pub(crate) mod canary;
 pub(crate) mod container_check;
+pub(crate) mod cron;
 pub(crate) mod custom_metric;
 pub(crate) mod decide;
 pub(crate) mod detail;
@@ -13,6 +15,7 @@ pub(crate) mod diff;
 pub(crate) mod drain;
 pub(crate) mod dry_run;
 pub(crate) mod event;
+pub(crate) mod every_node;
 #[cfg(test)]
 pub(crate) mod fake_keyspace;
 #[cfg(test)]
@@ -20,17 +23,22 @@ pub(crate) mod fault_simulation;
 pub(crate) mod isolation;
 pub(crate) mod keys;
 pub(crate) mod lifecycle;
+#[cfg(test)]
+mod lifecycle_tests;
 pub(crate) mod locality;
 pub(crate) mod node_state;
 pub(crate) mod records;
+pub(crate) mod release;
 pub(crate) mod report;
 pub(crate) mod rollout;
 #[cfg(test)]
 pub(crate) mod rollout_tests;
 pub(crate) mod run_outcome;
 pub(crate) mod runs;
+pub(crate) mod schedule;
 pub(crate) mod snapshot;
 pub(crate) mod spec;
+pub(crate) mod stateful;
 pub mod units;
 pub(crate) mod volume;
 pub(crate) mod volume_spec;

@@ -4,7 +4,7 @@ use crate::model::drain::DRAIN_PREEMPTOR;
 use crate::model::rollout::VERSION_SEPARATOR;
 use crate::model::runs::run_name;
 use crate::model::spec::is_zero;
-use crate::{Job, RestartBackoff, Rollout};
+use crate::{Job, RestartBackoff, Rollout, ScheduleState};
 use serde::de::DeserializeOwned;
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Serialize, Serializer};
@@ -50,7 +50,7 @@ pub struct LicencePool {
 }
 
 /// A stored job.
-#[derive(Deserialize, Clone, PartialEq, Debug)]
+#[derive(Deserialize, Clone, PartialEq, Debug, Default)]
 pub struct JobRecord {
     /// The job spec.
     #[serde(alias = "job_v2")]
@@ -63,6 +63,9 @@ pub struct JobRecord {
     /// A service's versions and rollout progress.
     #[serde(default)]
     pub rollout: Rollout,
+    /// The progress of a scheduled job.
+    #[serde(default)]
+    pub schedule: ScheduleState,
 }
 
 impl Serialize for JobRecord {
@@ -70,15 +73,18 @@ impl Serialize for JobRecord {
     /// skip the record. They would otherwise drop those settings when they rewrite it, and the job
     /// would run without them.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let JobRecord { job, submitted_ms, stopped, rollout } = self;
+        let JobRecord { job, submitted_ms, stopped, rollout, schedule } = self;
         let mut earlier = rollout.previous.as_deref().into_iter().chain(&rollout.past);
         let is_v2 = job.needs_v2_record() || earlier.any(|v| v.job.needs_v2_record());
-        let mut record = serializer.serialize_struct("JobRecord", 4)?;
+        let mut record = serializer.serialize_struct("JobRecord", 5)?;
         record.serialize_field(if is_v2 { "job_v2" } else { "job" }, job)?;
         record.serialize_field("submitted_ms", submitted_ms)?;
         record.serialize_field("stopped", stopped)?;
         if !rollout.is_none() {
             record.serialize_field("rollout", rollout)?;
+        }
+        if job.schedule.is_some() {
+            record.serialize_field("schedule", schedule)?;
         }
         record.end()
     }
@@ -205,6 +211,11 @@ pub enum RunEnd {
     },
     /// The task's node was lost.
     NodeLost,
+    /// The instance was stopped because its health checks kept failing.
+    Unhealthy {
+        /// The last check's error.
+        error: String,
+    },
     /// It could not be started.
     NotStarted {
         /// The error message.
@@ -241,6 +252,7 @@ impl fmt::Display for RunEnd {
                 None => write!(f, "made room for job {by}"),
             },
             RunEnd::NodeLost => write!(f, "its node was lost"),
+            RunEnd::Unhealthy { error } => write!(f, "restarted because it was unhealthy: {error}"),
             RunEnd::NotStarted { error } => write!(f, "not started: {error}"),
         }
     }

@@ -119,7 +119,8 @@ impl JobSnapshot {
     /// Counts a job's pending, running, succeeded and failed tasks.
     pub fn task_counts(&self, job: &JobRecord) -> [usize; 4] {
         let mut counts = [0; 4];
-        for number in 0..job.job.count {
+        let count = if job.job.schedule.is_some() { 0 } else { job.job.count };
+        for number in (0..count).filter(|number| !self.is_vacant(&job.job, *number)) {
             let index = match self.task(&job.job.name, number).map(|task| &task.state) {
                 None | Some(TaskState::Waiting) if job.stopped => 3,
                 None | Some(TaskState::Waiting) => 0,
@@ -142,6 +143,8 @@ impl JobSnapshot {
             (_, 1.., _) => "runs",
             (1.., ..) => "waits",
             _ if job.stopped => "stopped",
+            _ if job.job.schedule.is_some() => "scheduled",
+            (0, 0, 0) if job.job.is_service => "waits",
             (0, 0, 0) => "done",
             _ => "failed",
         }
@@ -209,7 +212,7 @@ impl JobSnapshot {
             let name = &*record.job.name;
             ServiceStatus {
                 service: name.to_owned(),
-                desired: record.job.count,
+                desired: self.desired_count(&record.job) as u32,
                 healthy: serving.get(name).copied().unwrap_or(0),
                 in_flight: self.in_flight(name),
             }
@@ -250,7 +253,7 @@ impl JobSnapshot {
         };
         JobTotals {
             nodes: state.offers.len(),
-            running: state.running.len(),
+            running: self.grants.len() + self.reservations.len(),
             waiting: state.pending.iter().map(|request| request.tasks.len()).sum(),
             since_ms,
             crashing: self.crashing_services(now_ms),

@@ -12,8 +12,8 @@ use crate::model::records::encode;
 use crate::model::snapshot::GrantKey;
 use crate::model::spec::is_zero;
 use crate::{
-    Grant, Job, JobEvent, JobRecord, JobSnapshot, StopReason, Stored, TaskRecord, TaskState,
-    model::keys,
+    Grant, Job, JobEvent, JobRecord, JobSnapshot, ReleaseStep, ScheduleState, StopReason, Stored,
+    TaskRecord, TaskState, model::every_node, model::keys, model::release,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,7 @@ const HISTORY_BYTES_MAX: usize = 256 << 10;
 /// Maximum crashing services reported.
 const CRASHING_MAX: usize = 5;
 /// An instance that is not healthy this long after starting fails its version.
-const HEALTHY_DEADLINE_MS: u64 = 300_000;
+pub(crate) const HEALTHY_DEADLINE_MS: u64 = 300_000;
 /// An instance whose checks fail this long after starting is reported.
 const UNHEALTHY_REPORT_MS: u64 = 30_000;
 /// Time the canary must be healthy before other instances are replaced.
@@ -49,6 +49,9 @@ pub struct Rollout {
     /// The version to roll back to if this one fails.
     #[serde(rename = "before", default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<Box<ServiceVersion>>,
+    /// The state of this version's release step, until it has succeeded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<ReleaseStep>,
     /// The last version that was rolled back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<RolloutFailure>,
@@ -126,38 +129,58 @@ impl JobRecord {
         } else {
             0
         };
-        let rollout = Rollout { version, in_progress: job.is_service, ..Rollout::default() };
-        JobRecord { job: job.to_stored(), submitted_ms: now_ms, stopped: false, rollout }
+        let rollout = Rollout {
+            version,
+            in_progress: job.is_service,
+            release: job.release_step(),
+            ..Rollout::default()
+        };
+        let schedule = ScheduleState::initial(job, previous, now_ms);
+        JobRecord { job: job.to_stored(), submitted_ms: now_ms, stopped: false, rollout, schedule }
     }
 
     /// Returns the record after updating a running service to `job`. A change of size alone keeps
     /// the version, unless `force_restart` forces a restart.
     pub(crate) fn updated(&self, job: &Job, force_restart: bool, now_ms: u64) -> JobRecord {
-        let job = job.to_stored();
-        if !force_restart && job.with_size_of(&self.job) == self.job {
+        let mut job = job.to_stored();
+        if job.every_node {
+            job.count = self.job.count;
+        }
+        let is_unchanged = job.with_size_of(&self.job) == self.job;
+        if is_unchanged && !force_restart {
             return JobRecord { job, ..self.clone() };
         }
         let rollout = &self.rollout;
-        let now = || Box::new(ServiceVersion { number: rollout.version, job: self.job.clone() });
-        let before = if rollout.in_progress { rollout.previous.clone() } else { Some(now()) };
-        let (failed, past) = (rollout.failed.clone(), rollout.past.clone());
+        // The target of a rollback was healthy before, so it remains the version to go back to.
+        let is_rollback = rollout.failed.as_ref().is_some_and(|f| f.version > rollout.version);
+        let previous = if rollout.in_progress && !is_rollback {
+            rollout.previous.clone()
+        } else {
+            Some(Box::new(ServiceVersion { number: rollout.version, job: self.job.clone() }))
+        };
         let rollout = Rollout {
             version: rollout.next_version(),
             in_progress: true,
-            previous: before,
-            failed,
-            past,
+            previous,
+            // A mere restart is no release.
+            release: job.release_step().filter(|_| !is_unchanged || rollout.release.is_some()),
+            ..rollout.clone()
         };
-        JobRecord { job, submitted_ms: now_ms, stopped: false, rollout }
+        JobRecord { job, submitted_ms: now_ms, stopped: false, rollout, ..JobRecord::default() }
     }
 
     /// Returns the record after rolling back the failed version.
-    fn rolled_back(&self, failed: RolloutFailure) -> Option<JobRecord> {
+    pub(crate) fn rolled_back(&self, failed: RolloutFailure) -> Option<JobRecord> {
         let before = self.rollout.previous.as_ref()?;
         let job = before.job.with_size_of(&self.job);
         let (version, past) = (before.number, self.rollout.past.clone());
-        let rollout =
-            Rollout { version, in_progress: true, previous: None, failed: Some(failed), past };
+        let rollout = Rollout {
+            version,
+            in_progress: true,
+            failed: Some(failed),
+            past,
+            ..Rollout::default()
+        };
         Some(JobRecord { job, rollout, ..self.clone() })
     }
 }
@@ -184,7 +207,10 @@ impl JobRecord {
                 false => format!("{name} can go back to versions {} only", stored.join(", ")),
             });
         };
-        Ok(self.updated(&found.job.with_size_of(&self.job), false, now_ms))
+        let mut record = self.updated(&found.job.with_size_of(&self.job), false, now_ms);
+        // That version's release step has run before, and an old migration may reject a newer schema.
+        record.rollout.release = None;
+        Ok(record)
     }
 }
 
@@ -218,7 +244,7 @@ impl Instance<'_> {
     }
 }
 
-/// Returns the time left until `since_ms + long_ms`. Clock skew cannot extend it beyond `duration_ms`.
+/// Returns the time left until `since_ms + duration_ms`. Clock skew cannot extend it beyond `duration_ms`.
 fn remaining_ms(since_ms: u64, duration_ms: u64, now_ms: u64) -> u64 {
     let remaining = since_ms.saturating_add(duration_ms).saturating_sub(now_ms);
     if remaining > duration_ms { 0 } else { remaining }
@@ -241,7 +267,8 @@ impl JobSnapshot {
             if let Some(instances) = all.get_mut(&**job) {
                 let record = self.task(job, *number);
                 let draining = (self.drains.get(&key.0)).is_some_and(|drain| {
-                    drain.leave_volumes || grant.record.extras.volumes.is_empty()
+                    !self.jobs[job].record.job.every_node
+                        && (drain.leave_volumes || grant.record.extras.volumes.is_empty())
                 });
                 instances.push(Instance { number: *number, key, grant, record, draining });
             }
@@ -252,7 +279,7 @@ impl JobSnapshot {
     /// Returns whether a service's instances stop before their replacements start.
     pub(crate) fn stops_first(&self, record: &JobRecord) -> bool {
         let job = &record.job;
-        if job.at_most_once || job.stop_first || !job.volumes.is_empty() {
+        if job.at_most_once || job.stop_first || job.every_node || !job.volumes.is_empty() {
             return true;
         }
         if !record.rollout.in_progress || job.extras.ports.iter().all(|port| port.number.is_none())
@@ -291,6 +318,9 @@ impl JobSnapshot {
 
     /// Returns the number of tasks to display, including a rollout's extra task.
     pub fn shown_tasks(&self, job: &JobRecord) -> u32 {
+        if job.job.schedule.is_some() {
+            return 0;
+        }
         let extra = job.job.is_service && self.task(&job.job.name, job.job.count).is_some();
         job.job.count + u32::from(extra)
     }
@@ -316,6 +346,9 @@ impl JobSnapshot {
 
     /// Returns the evidence that a service's current version has failed, if any.
     pub fn failure(&self, job: &JobRecord, now_ms: u64) -> Option<RolloutFailure> {
+        if let Some(step) = job.rollout.release {
+            return job.rollout.failed.clone().filter(|_| step == ReleaseStep::Failed);
+        }
         let version = job.rollout.version;
         let of_task = |number: u32| {
             let record = self.task(&job.job.name, number)?;
@@ -445,7 +478,8 @@ fn is_expendable(job: &JobRecord, instance: &Instance<'_>) -> bool {
 /// instances are healthy.
 fn task_count(view: &JobSnapshot, job: &JobRecord, instances: &[Instance<'_>]) -> u32 {
     let count = job.job.count;
-    if view.stops_first(job) && !planted("service: an update makes one too many") {
+    let has_no_extra = view.stops_first(job) && !planted("service: an update makes one too many");
+    if has_no_extra || job.rollout.release.is_some() {
         return count;
     }
     let is_old = |i: &Instance<'_>| !is_settled(job, i) && !is_expendable(job, i);
@@ -462,6 +496,13 @@ pub(crate) fn transactions(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> 
     let all = view.instances();
     let mut moving = view.is_move_in_progress();
     let of_job = |(name, stored): (&String, &Stored<JobRecord>)| {
+        if stored.record.rollout.release.is_some() {
+            return Vec::from_iter(release::advance(view, stored, now_ms));
+        }
+        let steps = every_node::transactions(view, stored);
+        if !steps.is_empty() {
+            return steps;
+        }
         let instances = all.get(&**name).map_or(&[][..], |all| all);
         let steps = advance(view, stored, instances, now_ms);
         if steps.is_empty() {
@@ -473,7 +514,12 @@ pub(crate) fn transactions(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> 
     view.services().flat_map(of_job).collect()
 }
 
-fn update_job(stored: &Stored<JobRecord>, record: &JobRecord, event: JobEvent) -> Transaction {
+/// Builds the transaction that replaces a job's record if it is unchanged.
+pub(crate) fn update_job(
+    stored: &Stored<JobRecord>,
+    record: &JobRecord,
+    event: JobEvent,
+) -> Transaction {
     let key = keys::job(&stored.record.job.name);
     Transaction {
         events: vec![event],
@@ -504,7 +550,7 @@ fn advance(
         let healthy = |i: &&Instance<'_>| {
             i.number < count && is_current(record, i) && i.healthy_since().is_some()
         };
-        if instances.iter().filter(healthy).count() == count as usize {
+        if instances.iter().filter(healthy).count() == view.desired_count(&record.job) {
             let mut done = record.clone();
             done.rollout.complete(&record.job);
             return vec![update_job(
@@ -569,7 +615,8 @@ fn next(
         _ if view.stops_first(record) => {
             let waits = |i: &Instance<'_>| i.is_stopping() || is_settled(record, i) && !proven(i);
             let moves = |i: &Instance<'_>| i.draining && !i.has_volumes();
-            let all_there = instances.len() == count as usize && !instances.iter().any(waits);
+            let all_there =
+                instances.len() == view.desired_count(&record.job) && !instances.iter().any(waits);
             // A replacement that is never placed would never fail, so nothing would roll it back.
             let fits = |i: &Instance<'_>| i.draining || view.has_room_for_update(i.key, now_ms);
             let replaceable = old().filter(|i| all_there && fits(i));

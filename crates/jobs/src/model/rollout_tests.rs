@@ -24,6 +24,8 @@ const TICK_MS: u64 = 200;
 enum Program {
     Good,
     Crashes,
+    /// Exits with code 0.
+    Succeeds,
     /// Runs, but never passes its health checks.
     NeverHealthy,
 }
@@ -58,6 +60,7 @@ impl World {
             [("v1", Program::Good), ("v2", Program::Good), ("crashes", Program::Crashes)];
         let mut all: BTreeMap<String, Program> =
             programs.into_iter().map(|(name, program)| (name.to_owned(), program)).collect();
+        all.insert("succeeds".into(), Program::Succeeds);
         all.insert("sick".into(), Program::NeverHealthy);
         let mut keys = FakeKeyspace::default();
         for node in 0..NODES {
@@ -82,6 +85,10 @@ impl World {
 
     pub fn deploy(&mut self, job: &Job, force_restart: bool) {
         let record = match self.keys.snapshot().jobs.get("web") {
+            Some(stored) if stored.record.stopped => {
+                self.keys.write(&[], vec![Change::DeleteAll(keys::tasks("web"))]);
+                JobRecord::submitted(job, Some(&stored.record), self.now)
+            }
             Some(stored) => stored.record.updated(job, force_restart, self.now),
             None => JobRecord::submitted(job, None, self.now),
         };
@@ -95,13 +102,15 @@ impl World {
         let (token, version) = (grant.created, grant.record.version);
         let before = view.task(&name, task).cloned();
         let begun = self.runs.entry((task, token)).or_insert_with(|| {
-            assert_eq!(version, record.rollout.version, "it begins with what is wanted");
-            (self.now, record.job.command[0].clone())
+            let (wanted, job) = record.runnable().expect("a placed task has a version to run");
+            assert_eq!(version, wanted, "it begins with what is wanted");
+            (self.now, job.command[0].clone())
         });
         let (since_ms, command) = begun.clone();
         let program = self.programs[&command];
         let end = match (program, &grant.record.stop_reason) {
             (_, Some(_)) => Some(RunEnd::Signalled { signal: 15 }),
+            (Program::Succeeds, _) => Some(RunEnd::Exited { code: 0 }),
             (Program::Crashes, _) => Some(RunEnd::Exited { code: 7 }),
             _ => None,
         };
@@ -113,7 +122,7 @@ impl World {
                 let run = RunOutcome::Ended { end, stderr: "it was me".into() };
                 let (at_ms, address) = (self.now, "http://n".to_owned());
                 let ran = RunInfo { node, address, token, since_ms, at_ms, version };
-                let reruns = RestartPolicy { max_reruns: 0, is_service: true };
+                let reruns = RestartPolicy { max_reruns: 0, is_service: record.job.is_service };
                 changes.push(Change::Delete(grants.clone()));
                 run_outcome::task_record(
                     run,
@@ -163,7 +172,8 @@ impl World {
             let (view, record) = (self.keys.snapshot(), self.record());
             let count = record.job.count as usize;
             let over = !record.rollout.in_progress && view.healthy_count(&record) == count;
-            if over && view.grants.len() == count && view.tasks.len() == count {
+            let tasks = view.tasks.keys().filter(|(job, _)| job == "web").count();
+            if over && view.grants.len() == count && tasks == count {
                 return fewest;
             }
         }

@@ -134,11 +134,14 @@ impl JobSnapshot {
         let ended = matches!(state, Some(TaskState::Ended { .. }));
         !job.stopped
             && (matches!(state, None | Some(TaskState::Waiting)) || job.job.is_service && ended)
+            && job.job.schedule.is_none()
+            && !self.is_vacant(&job.job, number)
     }
 
     /// Returns a pending task's remaining restart backoff, ms.
     fn backoff_ms(&self, job: &str, number: u32, now_ms: u64) -> u64 {
-        let version = self.jobs.get(job).map_or(0, |stored| stored.record.rollout.version);
+        let runnable = self.jobs.get(job).and_then(|stored| stored.record.runnable());
+        let version = runnable.map_or(0, |(version, _)| version);
         let backoff = self.task(job, number).and_then(|task| task.backoff.as_ref());
         // A new version does not inherit the old one's backoff.
         backoff
@@ -152,12 +155,17 @@ impl JobSnapshot {
             self.tasks.iter().filter(|(_, stored)| stored.record.state == TaskState::Waiting);
         let pause = |((job, number), _): (&(String, u32), _)| self.backoff_ms(job, *number, now_ms);
         let pauses = pending.map(pause).filter(|pause| *pause > 0);
-        pauses.chain(self.rollout_timer_ms(now_ms)).chain(self.autoscale_timer_ms()).min()
+        let timers = [
+            self.rollout_timer_ms(now_ms),
+            self.autoscale_timer_ms(),
+            self.schedule_timer_ms(now_ms),
+        ];
+        pauses.chain(timers.into_iter().flatten()).min()
     }
 
     /// Returns whether none of a job's tasks will run again.
     pub fn has_ended(&self, job: &JobRecord) -> bool {
-        if job.job.is_service {
+        if job.job.is_service || job.job.schedule.is_some() {
             return job.stopped && !self.grants.keys().any(|(_, name, _)| *name == job.job.name);
         }
         let over = |number| match self.task(&job.job.name, number).map(|task| &task.state) {
@@ -203,10 +211,12 @@ impl JobSnapshot {
             expected_end_ms: medians
                 .get(&**job)
                 .map(|ms| stored.record.since_ms.saturating_add(*ms)),
-            protected_tasks: self
-                .jobs
-                .get(job)
-                .map_or(0, |stored| stored.record.job.protected_tasks),
+            // An instance with volumes cannot run anywhere else.
+            protected_tasks: if stored.record.extras.volumes.is_empty() {
+                self.jobs.get(job).map_or(0, |stored| stored.record.job.protected_tasks)
+            } else {
+                u32::MAX
+            },
             stopping: stored.record.stop_reason.is_some(),
             // A rollout's extra task is temporary.
             temporary: (self.jobs.get(job)).is_some_and(|stored| *task >= stored.record.job.count),
@@ -227,27 +237,9 @@ impl JobSnapshot {
         };
         let asks =
             self.reservation_requests.iter().filter(|(id, _)| !self.reservations.contains_key(*id));
-        let services = self.service_task_counts();
-        let waiting = self.jobs.values().flat_map(|stored| {
-            let job = &stored.record.job;
-            let count = services.get(&*job.name).copied().unwrap_or(job.count);
-            let numbers = (0..count).filter(|number| {
-                self.is_pending(&stored.record, *number)
-                    && self.backoff_ms(&job.name, *number, now_ms) == 0
-            });
-            let mut tasks: Vec<u32> = numbers.collect();
-            self.retain_placeable(job, &mut tasks);
-            // A batch job's record is written only at submission and when it is stopped.
-            let since = stored.modified.unsigned_abs();
-            match job.gang {
-                true => {
-                    Vec::from_iter((!tasks.is_empty()).then(|| self.request(job, tasks, since)))
-                }
-                false => {
-                    tasks.into_iter().map(|number| self.request(job, vec![number], since)).collect()
-                }
-            }
-        });
+        let mut pending = self.pending_tasks(now_ms);
+        let kept = self.kept_room(&pending);
+        pending.extend(asks.map(|(id, stored)| self.reservation_request(id, stored)));
         let offers = self.offers.iter().map(|(node, stored)| {
             let mut offer = offer(node, &stored.record);
             offer.attributes.extend(self.drains.get(node).map(|_| drain::attribute()));
@@ -260,14 +252,37 @@ impl JobSnapshot {
                 .iter()
                 .map(running)
                 .chain(self.reservations.values().map(held))
+                .chain(kept)
                 .collect(),
-            pending: waiting
-                .chain(asks.map(|(id, stored)| self.reservation_request(id, stored)))
-                .collect(),
+            pending,
             queues: self.queues.clone(),
             licences: self.licences.iter().map(|(name, l)| (name.clone(), l.count)).collect(),
             now_ms,
         }
+    }
+
+    /// Builds the placement requests of the tasks that can start now.
+    fn pending_tasks(&self, now_ms: u64) -> Vec<PlacementRequest> {
+        let services = self.service_task_counts();
+        let mut requests = Vec::new();
+        for stored in self.jobs.values() {
+            let Some((_, job)) = stored.record.runnable() else { continue };
+            let count = services.get(&*job.name).copied().unwrap_or(job.count);
+            let numbers = (0..count).filter(|number| {
+                self.is_pending(&stored.record, *number)
+                    && self.backoff_ms(&job.name, *number, now_ms) == 0
+            });
+            let mut tasks: Vec<u32> = numbers.collect();
+            self.retain_placeable(job, &mut tasks);
+            // A batch job's record is written only at submission and when it is stopped.
+            let since = stored.modified.unsigned_abs();
+            if !job.gang {
+                requests.extend(tasks.into_iter().map(|task| self.request(job, vec![task], since)));
+            } else if !tasks.is_empty() {
+                requests.push(self.request(job, tasks, since));
+            }
+        }
+        requests
     }
 
     /// Returns the constraint that excludes draining nodes, if there are any.
@@ -280,6 +295,7 @@ impl JobSnapshot {
         let first = tasks.first().copied().unwrap_or(0);
         let mut constraints = job.constraints();
         constraints.extend(self.volume_constraints(job, first));
+        constraints.extend(self.every_node_constraint(job, first));
         constraints
             .extend(self.drain_constraint().filter(|_| !self.is_exempt_from_drain(job, first)));
         // An instance whose volume exists can run nowhere else, so it restarts on a full node too.
@@ -292,7 +308,7 @@ impl JobSnapshot {
                 .map(|task| job.locality.preferred_nodes(*task))
                 .unwrap_or_default(),
             tasks,
-            needs: job.resources(),
+            needs: self.needs_of(job, first),
             constraints,
             queue: job.queue.clone(),
             priority: job.priority,

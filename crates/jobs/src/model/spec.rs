@@ -2,7 +2,7 @@
 
 use crate::model::isolation::{Isolation, RELAY_PORT};
 use crate::model::volume::VOLUMES_ATTRIBUTE;
-use crate::{CheckSettings, DataLocality, ScalingPolicy, StopSettings, VolumeMount};
+use crate::{CheckSettings, DataLocality, ScalingPolicy, Schedule, StopSettings, VolumeMount};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_jobs_containers::PinnedImage;
@@ -20,6 +20,8 @@ pub const GANG_MAX: u32 = 40;
 pub(crate) const SERVICES_ATTRIBUTE: (&str, &str) = ("synod.services", "1");
 /// Maximum length of a health check path, bytes.
 const CHECK_PATH_MAX: usize = 1_024;
+/// Maximum time that an instance may be unhealthy before it is restarted, ms.
+const RESTART_UNHEALTHY_MS_MAX: u64 = 24 * 3_600_000;
 /// Maximum combined size of a job's command and environment, bytes.
 const COMMAND_BYTES_MAX: usize = 256 << 10;
 
@@ -99,6 +101,19 @@ pub struct Job {
     /// A service's local volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VolumeMount>,
+    /// Runs a batch job repeatedly. Each run is a job of its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<Schedule>,
+    /// A command that runs once for each new version of a service, with its image and environment.
+    /// No instance of that version starts unless it succeeds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub release_command: Vec<String>,
+    /// Whether a service has one instance on each suitable machine. The scheduler then sets `count`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub every_node: bool,
+    /// Restarts a service instance that has been unhealthy for this long, ms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart_unhealthy_ms: Option<u64>,
     /// A service's autoscaling policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scaling: Option<ScalingPolicy>,
@@ -196,6 +211,10 @@ impl Default for Job {
             stop: StopSettings::default(),
             user: None,
             volumes: Vec::new(),
+            schedule: None,
+            release_command: Vec::new(),
+            every_node: false,
+            restart_unhealthy_ms: None,
             scaling: None,
             isolation: None,
             env_from: BTreeMap::new(),
@@ -230,7 +249,7 @@ impl Job {
         }
         let variables = self.env.iter().chain(&self.env_from);
         let variables = variables.flat_map(|(name, value)| [name, value]);
-        let strings = || self.command.iter().chain(variables.clone());
+        let strings = || self.command.iter().chain(&self.release_command).chain(variables.clone());
         if strings().any(|word| word.contains('\0')) {
             return Err(format!(
                 "job {:?}: the command and environment must not contain a zero byte",
@@ -317,6 +336,17 @@ impl Job {
         for part in self.user.iter().flat_map(|user| user.splitn(2, ':')) {
             validate_name("user", part)?;
         }
+        if let Some(limit_ms) = self.restart_unhealthy_ms {
+            let has_check = has_port || self.is_service && self.isolation.is_some();
+            if !has_check || limit_ms > RESTART_UNHEALTHY_MS_MAX {
+                return Err(
+                    "--restart-unhealthy needs a service with a port, and at most 24h".into()
+                );
+            }
+        }
+        self.validate_schedule()?;
+        self.validate_release_command()?;
+        self.validate_every_node()?;
         self.validate_volumes()
     }
 
@@ -344,7 +374,7 @@ impl Job {
         for ((name, value), is_needed) in [
             (SERVICES_ATTRIBUTE, job.is_service),
             (IMAGES_ATTRIBUTE, job.image.is_some()),
-            (VOLUMES_ATTRIBUTE, job.needs_volume_support()),
+            (VOLUMES_ATTRIBUTE, job.needs_volume_support() || job.needs_lifecycle_support()),
         ] {
             let supports =
                 JobConstraint { attribute: name.into(), equals: true, value: value.into() };

@@ -12,7 +12,7 @@ use crate::model::keys;
 use crate::model::records::encode;
 use crate::{Job, JobSnapshot};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use synod_base::planted;
 use synod_client::{Change, Condition};
 use synod_jobs_placement::{Constraint, Operator};
@@ -26,10 +26,19 @@ const NODE_ATTRIBUTE: &str = "node";
 pub type VolumeKey = (String, u32);
 
 /// One instance's volume. The record outlives its job and its node.
-#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct VolumeRecord {
     /// The node that holds the data.
     pub node: String,
+    /// That node's HTTP address when the instance was last placed.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub address: String,
+    /// That node's machine at the same time.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub machine: String,
+    /// The instance's dynamic ports, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub ports: BTreeMap<String, u16>,
     /// The time of the first placement. It also tells this volume's directory from that of an
     /// earlier volume of the same name.
     pub created_ms: u64,
@@ -45,7 +54,16 @@ impl Job {
     /// Returns whether the job has settings that it must never run without, and that an older release
     /// would drop from its record.
     pub(crate) fn needs_v2_record(&self) -> bool {
-        self.needs_volume_support() || self.isolation.is_some()
+        self.needs_volume_support() || self.needs_lifecycle_support() || self.isolation.is_some()
+    }
+
+    /// Returns whether the job has a schedule or a release step, runs on every node, or is
+    /// restarted when it hangs.
+    pub(crate) fn needs_lifecycle_support(&self) -> bool {
+        self.schedule.is_some()
+            || !self.release_command.is_empty()
+            || self.every_node
+            || self.restart_unhealthy_ms.is_some()
     }
 
     /// Returns whether the job has volumes or a user.
@@ -58,7 +76,7 @@ impl Job {
     }
 }
 
-fn node_constraint(test: Operator, node: &str) -> Constraint {
+pub(crate) fn node_constraint(test: Operator, node: &str) -> Constraint {
     Constraint { attribute: NODE_ATTRIBUTE.into(), test, value: node.into() }
 }
 
@@ -106,7 +124,10 @@ impl JobSnapshot {
             if is_held || self.volumes_of(job, *task).any(|volume| volume.removing) {
                 return false;
             }
-            self.volumes_of(job, *task).next().is_some() || !std::mem::replace(&mut has_new, true)
+            match self.volumes_of(job, *task).next() {
+                Some(_) => !self.awaits_peers(job, *task),
+                None => !std::mem::replace(&mut has_new, true),
+            }
         });
     }
 
@@ -124,9 +145,11 @@ impl JobSnapshot {
             return own.into_iter().map(|node| node_constraint(Operator::Is, node)).collect();
         }
         let others = self.volumes.iter().filter(|((name, n), _)| *n != task && job.mounts(name));
-        let mut nodes: BTreeSet<&str> = others.map(|(_, v)| v.record.node.as_str()).collect();
+        let (mut nodes, mut machines): (BTreeSet<&str>, BTreeSet<&str>) =
+            others.map(|(_, v)| (v.record.node.as_str(), v.record.machine.as_str())).unzip();
+        // A machine's ID changes when it boots.
         let offers = nodes.iter().filter_map(|node| self.offers.get(*node));
-        let machines: BTreeSet<&str> = offers.map(|offer| offer.record.machine.as_str()).collect();
+        machines.extend(offers.map(|offer| offer.record.machine.as_str()));
         let sharing = self.offers.iter().filter(|(_, o)| machines.contains(&*o.record.machine));
         nodes.extend(sharing.map(|(node, _)| node.as_str()));
         nodes.into_iter().map(|node| node_constraint(Operator::IsNot, node)).collect()
@@ -158,11 +181,15 @@ impl JobSnapshot {
         if !job.needs_v2_record() {
             return Ok(());
         }
+        if job.schedule.as_ref().is_some_and(crate::Schedule::lacks_zone_rules) {
+            return Err("the rules of the schedule's time zone are missing".into());
+        }
         // Any node may become the scheduler, and an older one would stop the job.
         if let Some(node) = self.nodes_without_volume_support().first() {
             return Err(format!(
-                "volumes, --run-as and isolated containers need every node that takes jobs to be \
-                 upgraded, and {node:?} runs an older release"
+                "volumes, schedules, release commands, isolated containers, --run-as, --every-node \
+                 and --restart-unhealthy need every node that takes jobs to be upgraded, and \
+                 {node:?} runs an older release"
             ));
         }
         for mount in &job.volumes {

@@ -9,23 +9,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_base::Rng;
 use synod_client::Change;
 
-fn database(command: &str, count: u32) -> Job {
+pub(crate) fn database(command: &str, count: u32) -> Job {
     let volumes = vec![VolumeMount { name: "data".into(), path: String::new() }];
     Job { volumes, ..job(command, count) }
 }
 
 /// Returns the node of each placed instance.
-fn nodes(world: &World) -> BTreeMap<u32, String> {
+pub(crate) fn nodes(world: &World) -> BTreeMap<u32, String> {
     world.keys.snapshot().grants.into_keys().map(|(node, _, task)| (task, node)).collect()
 }
 
-fn run(world: &mut World, steps: usize) {
+pub(crate) fn run(world: &mut World, steps: usize) {
     for _ in 0..steps {
         world.step();
     }
 }
 
-fn lose(world: &mut World, node: &str) {
+pub(crate) fn lose(world: &mut World, node: &str) {
     let session = world.keys.snapshot().offers[node].session;
     world.keys.end_session(session);
 }
@@ -126,7 +126,8 @@ fn nodes_of_one_machine_get_one_instance() {
     }
     world.deploy(&database("v1", 2), false);
     run(&mut world, 20);
-    assert_eq!(nodes(&world).len(), 1);
+    assert_eq!(world.keys.snapshot().volumes.len(), 1);
+    assert!(nodes(&world).is_empty(), "it waits until its peer has a machine");
 }
 
 #[test]

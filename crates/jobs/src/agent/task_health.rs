@@ -1,0 +1,75 @@
+//! A running task's health, and the decision to restart an instance that hangs.
+
+use crate::agent::registration::{CheckStatus, Registration};
+use crate::model::rollout::HEALTHY_DEADLINE_MS;
+use crate::{Job, TaskRecord, now_ms};
+use std::time::Duration;
+use synod_client::Session;
+use tokio::time::Instant;
+
+/// An instance without a port is healthy once it has run this long, so a crash at start is not.
+const PORTLESS_START_MS: u64 = 1_000;
+/// How often a hung instance's node looks whether it reaches the cluster again.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A task's last known health.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TaskHealth {
+    /// The time it became healthy, if it is.
+    pub since_ms: Option<u64>,
+    /// The health check's error.
+    pub error: String,
+    /// The time it became unhealthy, if it is.
+    failing_since: Option<Instant>,
+    was_healthy: bool,
+}
+
+impl TaskHealth {
+    /// Returns the health that a previous agent recorded.
+    pub fn recorded(record: &TaskRecord) -> TaskHealth {
+        let (since_ms, error) = (record.healthy_ms, record.health_error.clone());
+        TaskHealth { since_ms, error, failing_since: None, was_healthy: since_ms.is_some() }
+    }
+
+    pub fn updated(&self, checked: CheckStatus) -> TaskHealth {
+        let is_healthy = matches!(checked, Some(Ok(())));
+        let error = checked.and_then(Result::err);
+        TaskHealth {
+            since_ms: is_healthy.then(|| self.since_ms.unwrap_or_else(now_ms)),
+            failing_since: error.is_some().then(|| self.failing_since.unwrap_or_else(Instant::now)),
+            error: error.unwrap_or_default(),
+            was_healthy: self.was_healthy || is_healthy,
+        }
+    }
+
+    /// Completes when the instance has been unhealthy for longer than its job allows. An instance
+    /// that is still starting has as long as a rollout would give it.
+    pub async fn wait_until_hung(&self, job: &Job, session: &Session) {
+        let (Some(limit_ms), Some(since)) = (job.restart_unhealthy_ms, self.failing_since) else {
+            return std::future::pending().await;
+        };
+        let limit_ms = if self.was_healthy { limit_ms } else { limit_ms.max(HEALTHY_DEADLINE_MS) };
+        tokio::time::sleep_until(since + Duration::from_millis(limit_ms)).await;
+        // Without the cluster, a recovery goes unnoticed and nothing can start a replacement.
+        while !session.is_safe() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Waits for an instance's health to change. `starting` is the start time of an instance without a
+/// port that is not healthy yet.
+pub(crate) async fn next_health(
+    instance: &mut Option<Registration>,
+    starting: Option<u64>,
+) -> CheckStatus {
+    match (instance, starting) {
+        (Some(instance), _) => instance.health_changed().await,
+        (None, Some(since_ms)) => {
+            let left = PORTLESS_START_MS.saturating_sub(now_ms().abs_diff(since_ms));
+            tokio::time::sleep(Duration::from_millis(left)).await;
+            Some(Ok(()))
+        }
+        (None, None) => std::future::pending().await,
+    }
+}

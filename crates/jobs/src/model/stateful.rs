@@ -1,0 +1,111 @@
+//! The stable identity of instances with volumes: their ports, their peers and their room.
+//!
+//! **Invariants**
+//! - An instance's dynamic ports are recorded with its volumes, and it gets them at every start.
+//! - A new instance starts only when all instances have a node, so it can learn their addresses.
+//! - No other task takes an instance's resources while it restarts. It is placed before all others,
+//!   its resources are reserved while it has to wait, and it is never preempted.
+
+use crate::{Job, JobSnapshot, VolumeKey};
+use std::collections::{BTreeMap, BTreeSet};
+use synod_base::planted;
+use synod_jobs_placement::{Allocation, PlacementRequest, Requirements, RunningTask};
+
+/// An instance of a service with volumes, as its peers know it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Peer {
+    pub number: u32,
+    /// The HTTP address of its node.
+    pub address: String,
+    /// Its ports, in the order of the job's. A port is `None` until the instance has run with it.
+    pub ports: Vec<Option<u16>>,
+}
+
+impl JobSnapshot {
+    /// Returns what a task needs, with the ports that it had before.
+    pub(crate) fn needs_of(&self, job: &Job, task: u32) -> Requirements {
+        let mut needs = job.resources();
+        for (port, number) in job.extras.ports.iter().zip(&mut needs.ports) {
+            let recorded =
+                self.volumes_of(job, task).find_map(|v| v.ports.get(&port.name).copied());
+            *number = number.or(recorded);
+        }
+        needs
+    }
+
+    /// Lists the instances of a service that have a node.
+    pub(crate) fn peers(&self, job: &Job) -> Vec<Peer> {
+        let peer = |number: u32| {
+            let address = self.volumes_of(job, number).next()?.address.clone();
+            Some(Peer { number, address, ports: self.needs_of(job, number).ports })
+        };
+        (0..job.count).filter_map(peer).collect()
+    }
+
+    /// Returns whether an instance has never run, and another one has no node yet.
+    pub fn awaits_peers(&self, job: &Job, task: u32) -> bool {
+        let count = self.jobs.get(&job.name).map_or(job.count, |stored| stored.record.job.count);
+        !job.volumes.is_empty()
+            && self.task(&job.name, task).is_none()
+            && !self.volumes_of(job, task).any(|volume| volume.initialized)
+            && (0..count).any(|other| other != task && self.volumes_of(job, other).next().is_none())
+    }
+
+    /// Returns whether a request is for an instance whose volumes exist.
+    pub(crate) fn returns_to_volumes(&self, request: &PlacementRequest) -> bool {
+        let runnable = self.jobs.get(&request.job).and_then(|stored| stored.record.runnable());
+        !planted("volume: a restart loses its room")
+            && runnable.is_some_and(|(_, job)| {
+                request.tasks.iter().any(|task| self.volumes_of(job, *task).next().is_some())
+            })
+    }
+
+    /// Returns reservations for the instances that are neither placed nor `pending`. A volume that
+    /// no service uses keeps only its ports.
+    pub(crate) fn kept_room(&self, pending: &[PlacementRequest]) -> Vec<RunningTask> {
+        if self.volumes.is_empty() {
+            return Vec::new();
+        }
+        let mut users: BTreeMap<&str, (&Job, u32)> = BTreeMap::new();
+        for record in self.jobs.values().map(|stored| &stored.record).filter(|r| !r.stopped) {
+            let job = record.runnable().map_or(&record.job, |(_, job)| job);
+            users.extend(job.volumes.iter().map(|v| (v.name.as_str(), (job, record.job.count))));
+        }
+        let held = self.grants.iter().flat_map(|((_, _, task), grant)| {
+            grant.record.extras.volumes.iter().map(move |name| (name.clone(), *task))
+        });
+        let held: BTreeSet<VolumeKey> = held.collect();
+        // Instances that need no reservation, or have one through another of their volumes.
+        let mut covered: BTreeSet<(&str, u32)> = BTreeSet::new();
+        covered.extend(self.grants.keys().map(|(_, job, task)| (job.as_str(), *task)));
+        covered.extend(pending.iter().filter_map(|r| Some((r.job.as_str(), *r.tasks.first()?))));
+        let mut all = Vec::new();
+        for (key, volume) in self.volumes.iter().filter(|(key, _)| !held.contains(*key)) {
+            let (name, task) = (key.0.as_str(), key.1);
+            let (owner, queue, allocation) = match users.get(name).filter(|(_, n)| task < *n) {
+                Some((job, _)) if !covered.insert((job.name.as_str(), task)) => continue,
+                Some((job, _)) => {
+                    let Requirements { amounts, ports, .. } = self.needs_of(job, task);
+                    let ports = ports.into_iter().flatten().collect();
+                    let allocation = Allocation { amounts, ports, ..Allocation::default() };
+                    (format!("{}/{task}", job.name), job.queue.clone(), allocation)
+                }
+                None => {
+                    let ports = volume.record.ports.values().copied().collect();
+                    let allocation = Allocation { ports, ..Allocation::default() };
+                    (format!("volume {name}/{task}"), Job::default().queue, allocation)
+                }
+            };
+            all.push(RunningTask {
+                job: owner,
+                node: volume.record.node.clone(),
+                machine: volume.record.machine.clone(),
+                allocation,
+                queue,
+                is_reservation: true,
+                ..RunningTask::default()
+            });
+        }
+        all
+    }
+}
