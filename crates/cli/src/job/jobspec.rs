@@ -184,9 +184,7 @@ fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<
                     "service" => job.is_service = true,
                     "system" => job.every_node = true,
                     other => {
-                        return Err(format!(
-                            "type = {other:?}: \"batch\" and \"service\" are known here"
-                        ));
+                        return Err(format!("type = {other:?}: expected batch, service or system"));
                     }
                 },
                 "priority" => {

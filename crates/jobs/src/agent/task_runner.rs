@@ -382,7 +382,7 @@ impl TaskRunner {
         let mut draining: PendingFuture<'_> = None;
         // The outcome to record if the instance is stopped because it hangs.
         let mut hung = None;
-        let mut outcome = loop {
+        let outcome = loop {
             if let (true, None, Some(since_ms)) = (is_dirty, &status_write, started) {
                 is_dirty = false;
                 status_write =
@@ -417,9 +417,7 @@ impl TaskRunner {
                 }
                 () = health.wait_until_hung(job, &self.shared.session), if instance.is_some() => {
                     hung = Some(RunEnd::Unhealthy { error: health.error.clone() });
-                    if let Some(instance) = instance.take() {
-                        draining = Some(Box::pin(instance.deregister(SHUTDOWN_DRAIN_TIMEOUT)));
-                    }
+                    draining = deregister(instance.take(), SHUTDOWN_DRAIN_TIMEOUT);
                 }
                 () = await_pending(&mut draining) => {
                     draining = None;
@@ -433,8 +431,8 @@ impl TaskRunner {
                         shutting_down |= command == TaskCommand::Shutdown;
                         // A stopping node cannot wait long.
                         let timeout = if shutting_down { SHUTDOWN_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
-                        if let Some(instance) = instance.take() {
-                            draining = Some(Box::pin(instance.deregister(timeout)));
+                        if instance.is_some() {
+                            draining = deregister(instance.take(), timeout);
                         } else if draining.is_none() || shutting_down {
                             draining = None;
                             shim.send(&ShimCommand::Stop).await;
@@ -450,11 +448,7 @@ impl TaskRunner {
         };
         drop(instance);
         shim.kill().await;
-        if let (Outcome::Finished(RunOutcome::Ended { end, .. }), Some(hung)) = (&mut outcome, hung)
-        {
-            *end = hung;
-        }
-        outcome
+        outcome.with_end(hung)
     }
 
     /// Derives the outcome from the shim's final message.
@@ -647,6 +641,23 @@ enum Outcome {
     Abandoned,
     /// The task is handed over to the next agent.
     HandedOver(Box<Handover>),
+}
+
+impl Outcome {
+    /// Replaces the way in which a finished run ended, if `replacement` is set.
+    fn with_end(self, replacement: Option<RunEnd>) -> Outcome {
+        match (self, replacement) {
+            (Outcome::Finished(RunOutcome::Ended { stderr, .. }), Some(end)) => {
+                Outcome::Finished(RunOutcome::Ended { end, stderr })
+            }
+            (outcome, _) => outcome,
+        }
+    }
+}
+
+/// Starts to drain and deregister an instance.
+fn deregister<'a>(instance: Option<Registration>, timeout: Duration) -> PendingFuture<'a> {
+    Some(Box::pin(instance?.deregister(timeout)))
 }
 
 /// Awaits the future, or waits forever if there is none.

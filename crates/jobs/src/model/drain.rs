@@ -80,7 +80,12 @@ impl JobSnapshot {
         state
             .running
             .retain(|other| other.is_reservation || other.job != *job || other.task != *task);
-        Some((state, self.request(&known.record.job, vec![*task], known.modified.unsigned_abs())))
+        let request = self.request(&known.record.job, vec![*task], known.modified.unsigned_abs());
+        if self.returns_to_volumes(&request) {
+            // It is placed before all others.
+            state.pending.clear();
+        }
+        Some((state, request))
     }
 
     /// Whether an instance would get another place if it stopped now, without taking the room of a task

@@ -324,19 +324,24 @@ fn format_extras(extras: &ExtraAllocation) -> String {
     if all.is_empty() { String::new() } else { format!(" with {}", all.join(", ")) }
 }
 
+/// Explains the choice of a node. `near` lists the nodes that hold the task's data.
+fn placement_reason(node: &str, near: &[String]) -> String {
+    let first = "the first ranked node with room";
+    if near.iter().any(|holder| holder == node) {
+        "it has the task's data".into()
+    } else if near.is_empty() {
+        first.into()
+    } else {
+        format!("{first}; its data is on {}, where it cannot start now", near.join(", "))
+    }
+}
+
 impl fmt::Display for JobEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             JobEvent::Placed { job, task, node, extras, near } => {
-                write!(f, "{job}/{task} is placed on {node}{}: ", format_extras(extras))?;
-                if near.contains(node) {
-                    return write!(f, "it has the task's data");
-                }
-                write!(f, "the first ranked node with room")?;
-                if near.is_empty() {
-                    return Ok(());
-                }
-                write!(f, "; its data is on {}, where it cannot start now", near.join(", "))
+                let (with, why) = (format_extras(extras), placement_reason(node, near));
+                write!(f, "{job}/{task} is placed on {node}{with}: {why}")
             }
             JobEvent::Reserved { owner, node, extras } => {
                 let with = format_extras(extras);
@@ -373,10 +378,7 @@ impl fmt::Display for JobEvent {
                 write!(f, "{job}/{task} at {node} is stopping: version {version} replaces it")
             }
             JobEvent::Moved { job, task, node } => {
-                write!(
-                    f,
-                    "{job}/{task} at {node} is stopping: its node is drained, and other instances serve"
-                )
+                write!(f, "{job}/{task} at {node} is stopping: its node is drained")
             }
             JobEvent::Scaled { job, from, to, by } => {
                 write!(f, "{job} scales from {from} to {to} instances: {by}")
@@ -385,10 +387,7 @@ impl fmt::Display for JobEvent {
                 write!(f, "{job} is no faster with {count} instances: check its dependencies")
             }
             JobEvent::Surplus { job, task, node } => {
-                write!(
-                    f,
-                    "{job}/{task} at {node} is stopping: the service has enough other instances"
-                )
+                write!(f, "{job}/{task} at {node} is stopping: it is no longer needed")
             }
             JobEvent::Updated { job, version } => {
                 write!(f, "all instances of {job} are healthy with version {version}")
@@ -420,10 +419,7 @@ impl fmt::Display for JobEvent {
                 write!(f, "{job}/{task} goes on at {node}: the node reconnected in time")
             }
             JobEvent::Orphaned { job, task, node } => {
-                write!(
-                    f,
-                    "{job}/{task} at {node} is stopping: the node was disconnected for too long"
-                )
+                write!(f, "{job}/{task} at {node} is stopping: the node was away too long")
             }
             JobEvent::Ended { job, task, node, end } => write!(f, "{job}/{task} at {node}: {end}"),
         }

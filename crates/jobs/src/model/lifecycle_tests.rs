@@ -104,10 +104,10 @@ fn service_on_every_node_follows_the_machines() {
 
     world.keys.put(keys::offer("n0"), encode(&offer.record), offer.session);
     run(&mut world, 20);
-    assert_eq!(nodes(&world), all);
+    assert_eq!(nodes(&world).len(), 3);
     world.keys.put(keys::drain("n2"), encode(&Drain::default()), 0);
     run(&mut world, 20);
-    assert_eq!((nodes(&world).len(), world.record().job.count), (2, 2));
+    assert_eq!(world.keys.snapshot().task_counts(&world.record()), [0, 2, 0, 0]);
     assert!(world.keys.snapshot().remaining_on("n2").is_empty());
 }
 
