@@ -419,7 +419,10 @@ impl fmt::Display for JobEvent {
                 write!(f, "{job}/{task} goes on at {node}: the node reconnected in time")
             }
             JobEvent::Orphaned { job, task, node } => {
-                write!(f, "{job}/{task} at {node} is stopping: the node was away too long")
+                write!(
+                    f,
+                    "{job}/{task} at {node} is stopping: the node was disconnected for too long"
+                )
             }
             JobEvent::Ended { job, task, node, end } => write!(f, "{job}/{task} at {node}: {end}"),
         }
