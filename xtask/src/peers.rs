@@ -38,6 +38,14 @@ const CONDA: [&str; 3] = ["consul=1.7.3", "opentofu=1.11.5", "python=3.12"];
 /// Patroni with its Consul client, in its own virtual environment.
 const PATRONI_CONSUL: [&str; 3] =
     ["patroni[consul]==4.1.5", "py-consul==1.8.0", "psycopg2-binary==2.9.13"];
+/// The shop application of the cluster tests, in its own virtual environment.
+const SHOP: [&str; 5] = [
+    "Django==5.2.20",
+    "gunicorn==27.0.1",
+    "celery==5.7.0",
+    "redis==8.2.1",
+    "psycopg[binary]==3.3.11",
+];
 /// Spark, in its own virtual environment. It needs Java 17.
 const SPARK: &str = "pyspark==4.3.0";
 /// Hadoop Streaming and the local runner.
@@ -164,6 +172,7 @@ pub fn fetch(root: &Path) -> Result<PathBuf, String> {
     python(&dir, "s3tests", &S3_TESTS)?;
     python(&dir, "patroni", &PATRONI)?;
     python(&dir, "kazoo", &KAZOO)?;
+    python(&dir, "shop", &SHOP)?;
     maven(&dir, "kafka", &KAFKA)?;
     maven(&dir, "hbase", &HBASE)?;
     reference_zookeeper(root)?;

@@ -60,7 +60,9 @@ pub use model::report::{
     ClusterReport, JobReport, JobTotals, NodeReport, QueueReport, ServiceStatus,
 };
 pub use model::rollout::{Rollout, RolloutFailure, ServiceVersion};
-pub use model::schedule::{MissedRuns, Overlap, Schedule, ScheduleState, SkipReason};
+pub use model::schedule::{
+    MissedRuns, Overlap, Schedule, ScheduleState, ScheduleStatus, SkipReason,
+};
 pub use model::snapshot::{JobSnapshot, Stored};
 pub use model::spec::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};
 pub use model::volume::{VolumeKey, VolumeRecord};

@@ -89,6 +89,8 @@ pub struct JobTotals {
     pub failing: Vec<(String, String, crate::RequestCounts)>,
     /// The status of each service.
     pub services: Vec<ServiceStatus>,
+    /// The status of each active schedule.
+    pub schedules: Vec<crate::ScheduleStatus>,
     /// The cluster's total resources.
     pub total: Resources,
     /// The unallocated resources.
@@ -259,6 +261,7 @@ impl JobSnapshot {
             crashing: self.crashing_services(now_ms),
             failing: self.failing_instances(),
             services: self.service_statuses(),
+            schedules: self.schedule_statuses(),
             unschedulable: unplaceable.iter().take(UNSCHEDULABLE_MAX).map(lacks).collect(),
             unschedulable_tasks: blocked.map(|request| request.tasks.len()).sum(),
             total,

@@ -32,6 +32,8 @@ const FINISHED_RUNS_MAX: usize = 10;
 const TEXT_MAX: usize = 256;
 /// Maximum listed changes of a time zone's offset.
 const TRANSITIONS_MAX: usize = 1_000;
+/// Maximum schedules reported.
+const REPORTED_MAX: usize = 500;
 /// The scheduler reads the clock at least this often, because it may be set.
 const TIMER_MAX_MS: u64 = 30_000;
 
@@ -140,6 +142,17 @@ impl fmt::Display for SkipReason {
     }
 }
 
+/// The status of an active schedule, for metrics.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ScheduleStatus {
+    /// The scheduled job.
+    pub job: String,
+    /// Its progress.
+    pub state: ScheduleState,
+    /// Whether the latest run that has ended did not succeed.
+    pub last_run_failed: bool,
+}
+
 fn seconds(ms: u64) -> i64 {
     (ms / 1_000) as i64
 }
@@ -246,6 +259,22 @@ impl JobSnapshot {
         let named = self.jobs.range(format!("{job}.")..format!("{job}/"));
         let runs = named.filter(|(name, _)| is_suffix(&name[job.len()..]));
         runs.map(|(_, stored)| stored).filter(|stored| !stored.record.job.is_service).collect()
+    }
+
+    /// Returns the status of the active schedules.
+    pub(crate) fn schedule_statuses(&self) -> Vec<ScheduleStatus> {
+        let status = |record: &JobRecord| {
+            let runs = self.runs_of(&record.job.name);
+            let last = runs.into_iter().rfind(|run| self.has_ended(&run.record));
+            ScheduleStatus {
+                job: record.job.name.clone(),
+                state: record.schedule.clone(),
+                last_run_failed: last.is_some_and(|run| self.task_counts(&run.record)[3] > 0),
+            }
+        };
+        let all = self.jobs.values().map(|stored| &stored.record);
+        let active = all.filter(|record| record.job.schedule.is_some() && !record.stopped);
+        active.take(REPORTED_MAX).map(status).collect()
     }
 
     /// Returns the time until the next run is due, ms.
@@ -362,6 +391,7 @@ mod tests {
         assert_eq!(state(keys).last_skipped, Some((2 * HOUR_MS, SkipReason::Overlap)));
         stop(keys, "a.19700101T010000Z");
         assert_eq!(runs_at(keys, 3 * HOUR_MS).len(), 2);
+        assert!(keys.snapshot().schedule_statuses()[0].last_run_failed);
         stop(keys, "a");
         assert_eq!((runs_at(keys, 4 * HOUR_MS).len(), state(keys).skipped), (2, 1));
     }

@@ -44,6 +44,18 @@ pub const METRICS: &[Family] = &[
     gauge("synod_job_free", "On a leader: the part of that capacity that is not allocated."),
     gauge("synod_service_instances", "On a leader: desired and healthy instances of each service."),
     gauge(
+        "synod_schedule_last_run_failed",
+        "On a leader: whether the latest finished run of each scheduled job failed.",
+    ),
+    gauge(
+        "synod_schedule_next_run_timestamp_seconds",
+        "On a leader: when each scheduled job is due next.",
+    ),
+    gauge(
+        "synod_schedule_skipped_runs",
+        "On a leader: how often runs of each scheduled job were skipped.",
+    ),
+    gauge(
         "synod_service_open_requests",
         "On a leader: in-flight requests of each service at the balancers, averaged over 30 s.",
     ),
@@ -211,6 +223,16 @@ impl JobScanner {
             ))
         });
         page.samples("synod_service_open_requests", open);
+        let schedules = || {
+            let all = totals.schedules.iter();
+            all.map(|one| (format!("schedule={}", synod_promql::quoted(&one.job)), one))
+        };
+        let failed = schedules().map(|(label, one)| (label, u8::from(one.last_run_failed)));
+        page.samples("synod_schedule_last_run_failed", failed);
+        let next = schedules().filter_map(|(label, one)| Some((label, one.state.next_ms? / 1_000)));
+        page.samples("synod_schedule_next_run_timestamp_seconds", next);
+        let skipped = schedules().map(|(label, one)| (label, one.state.skipped));
+        page.samples("synod_schedule_skipped_runs", skipped);
         let label = |queue: &str| format!("queue={}", synod_promql::quoted(queue));
         let shares = totals.queues.iter().map(|(queue, share)| (label(queue), share));
         page.samples("synod_job_queue_share", shares);

@@ -2,7 +2,7 @@
 
 use crate::common::http::try_http;
 use crate::common::postgres::programs;
-use crate::common::shell::{run, text, until};
+use crate::common::shell::{fails_with, succeeds, text, try_synod, until};
 use crate::common::{Cluster, free_ports};
 use crate::deploy::{SetOnDrop, load, served_by};
 use std::process::Command;
@@ -39,28 +39,6 @@ class Web(http.server.BaseHTTPRequestHandler):
     do_POST = do_GET
     def log_message(self, *args): pass
 http.server.HTTPServer(('127.0.0.1', int(os.environ['PORT'])), Web).serve_forever()";
-
-/// Runs `synod` with the words of `line` followed by `extra`. Returns its stdout, or its stderr if it
-/// fails.
-fn try_synod(at: &str, line: &str, extra: &[&str]) -> Result<String, String> {
-    let args: Vec<&str> = line.split_whitespace().chain(extra.iter().copied()).collect();
-    let output = run(at, &args);
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
-}
-
-#[track_caller]
-fn succeeds(at: &str, line: &str, extra: &[&str]) -> String {
-    match try_synod(at, line, extra) {
-        Ok(stdout) => stdout,
-        Err(stderr) => panic!("synod {line}: {stderr}"),
-    }
-}
-
-#[track_caller]
-fn fails_with(at: &str, line: &str, extra: &[&str], wanted: &str) {
-    let result = try_synod(at, line, extra);
-    assert!(result.as_ref().is_err_and(|why| why.contains(wanted)), "synod {line}: {result:?}");
-}
 
 /// Starts a node. Once it says that it is ready, it has to accept jobs.
 fn ready_node() -> (Cluster, String) {

@@ -39,3 +39,25 @@ pub fn run(endpoints: &str, args: &[&str]) -> Output {
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
+
+/// Runs `synod` with the words of `line` followed by `extra`. Returns its stdout, or its stderr if it
+/// fails.
+pub fn try_synod(at: &str, line: &str, extra: &[&str]) -> Result<String, String> {
+    let args: Vec<&str> = line.split_whitespace().chain(extra.iter().copied()).collect();
+    let output = run(at, &args);
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}
+
+#[track_caller]
+pub fn succeeds(at: &str, line: &str, extra: &[&str]) -> String {
+    match try_synod(at, line, extra) {
+        Ok(stdout) => stdout,
+        Err(stderr) => panic!("synod {line}: {stderr}"),
+    }
+}
+
+#[track_caller]
+pub fn fails_with(at: &str, line: &str, extra: &[&str], wanted: &str) {
+    let result = try_synod(at, line, extra);
+    assert!(result.as_ref().is_err_and(|why| why.contains(wanted)), "synod {line}: {result:?}");
+}
