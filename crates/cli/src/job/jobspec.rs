@@ -26,7 +26,8 @@ const BYTES_MAX: u64 = 1 << 20;
 
 /// Nomad fields that are accepted and ignored. Other unsupported fields are rejected, because
 /// ignoring them would change the job.
-const IGNORED_FIELDS: [&str; 18] = [
+const IGNORED_FIELDS: [&str; 19] = [
+    "grace",
     "datacenters",
     "region",
     "namespace",

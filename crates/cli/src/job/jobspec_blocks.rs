@@ -10,7 +10,8 @@ use synod_jobs::{CustomMetric, DEFAULT_TARGET_REQUESTS, Job, Port, ScalingPolicy
 /// Parses a `parse_service` block: hostnames and the health check.
 pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
     let known = ["name", "port", "host", "check"];
-    let in_check = ["type", "path", "interval", "timeout", "failures_before_critical"];
+    let in_check =
+        ["type", "path", "interval", "timeout", "failures_before_critical", "check_restart"];
     for structure in block.body.iter() {
         match structure {
             Structure::Attribute(a) => match (a.key(), text(a)?) {
@@ -26,9 +27,15 @@ pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes
                 _ => notes.ignore_or_reject(structure, "service", &known)?,
             },
             Structure::Block(b) if b.identifier() == "check" => {
+                let mut restart = None;
                 for inner in b.body.iter() {
-                    let Structure::Attribute(a) = inner else {
-                        return Err(unknown_field(inner, "check", &in_check));
+                    let a = match inner {
+                        Structure::Attribute(a) => a,
+                        Structure::Block(b) if b.identifier() == "check_restart" => {
+                            restart = Some(b);
+                            continue;
+                        }
+                        _ => return Err(unknown_field(inner, "check", &in_check)),
                     };
                     match (a.key(), text(a)?) {
                         ("path", path) => job.check_path = Some(path),
@@ -42,8 +49,28 @@ pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes
                         _ => notes.ignore_or_reject(inner, "check", &in_check)?,
                     }
                 }
+                if let Some(block) = restart {
+                    parse_check_restart(block, job, notes)?;
+                }
             }
             other => notes.ignore_or_reject(other, "service", &known)?,
+        }
+    }
+    Ok(())
+}
+
+/// Parses a `check_restart` block, after the settings of its check.
+fn parse_check_restart(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
+    for structure in block.body.iter() {
+        match structure {
+            Structure::Attribute(a) if a.key() == "limit" => {
+                // The first failures make the instance unhealthy, and only then does the time count.
+                let limit: u32 = number(a)?;
+                let further = u64::from(limit.saturating_sub(job.check.failure_threshold()));
+                let limit_ms = further.saturating_mul(job.check.interval_millis());
+                job.restart_unhealthy_ms = (limit > 0).then_some(limit_ms);
+            }
+            other => notes.ignore_or_reject(other, "check_restart", &["limit"])?,
         }
     }
     Ok(())

@@ -249,3 +249,27 @@ fn unknown_fields_are_rejected_by_name() {
         assert!(reason.contains(wanted), "{wanted}: {reason}");
     }
 }
+
+#[test]
+fn system_job_with_check_restart_is_read() {
+    let file = r#"job "agent" {
+      type = "system"
+      group "all" {
+        network {
+          port "http" { }
+        }
+        service {
+          check {
+            check_restart { limit = 5 }
+            interval = "10s"
+          }
+        }
+        task "agent" {
+          config { command = "agent" }
+        }
+      }
+    }"#;
+    let (job, _) = parse(file, true).expect("the file is valid");
+    assert!(job.is_service && job.every_node);
+    assert_eq!((job.restart_unhealthy_ms, job.validate()), (Some(20_000), Ok(())));
+}
