@@ -4,6 +4,7 @@
 
 mod alarms;
 mod alerts;
+mod application_roles;
 mod bundle;
 mod cells;
 mod diagnosis;

@@ -168,6 +168,7 @@ fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<
     let mut groups = 0;
     let known = [
         "type",
+        "application",
         "priority",
         "queue",
         "strategy",
@@ -191,6 +192,7 @@ fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<
                 "priority" => {
                     job.priority = number(a).map_err(|reason| format!("{reason}, 0 to 100"))?;
                 }
+                "application" => job.set_application(&text(a)?),
                 "queue" => job.queue = text(a)?,
                 "strategy" => job.preferences.strategy = strategy(&text(a)?)?,
                 "kind" => job.preferences.kind = text(a)?,

@@ -266,7 +266,8 @@ impl<'a> PlacementBuilder<'a> {
         for key in wanted {
             let stored = view.volumes.get(&key);
             let (node, created_ms) = (node.to_owned(), self.now_ms);
-            let new = || VolumeRecord { node, created_ms, ..VolumeRecord::default() };
+            let application = job.stored_application();
+            let new = || VolumeRecord { node, created_ms, application, ..VolumeRecord::default() };
             let mut record = stored.map_or_else(new, |stored| stored.record.clone());
             if let Some(offer) = view.offers.get(&record.node) {
                 record.address.clone_from(&offer.record.address);

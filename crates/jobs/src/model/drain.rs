@@ -112,13 +112,13 @@ impl JobSnapshot {
 
     /// Why an update in place leaves an old instance running, if the new version has no room.
     pub fn explain_blocked_update(&self, job: &str, now_ms: u64) -> Option<Explanation> {
-        let record = &self
-            .jobs
-            .get(job)
-            .filter(|known| {
-                known.record.rollout.release.is_none() && self.stops_first(&known.record)
-            })?
-            .record;
+        if let Some(found) = &self.obstacles {
+            return found.get(job)?.update.clone();
+        }
+        let record = &self.jobs.get(job)?.record;
+        if record.rollout.release.is_some() || !self.stops_first(record) {
+            return None;
+        }
         let (place, _) = self.grants.iter().find(|(place, grant)| {
             place.1 == job
                 && grant.record.version != record.rollout.version
@@ -132,6 +132,9 @@ impl JobSnapshot {
 
     /// Why an instance of a `once` service keeps running on a drained node, if there is no room elsewhere.
     pub fn explain_blocked_drain(&self, job: &str, now_ms: u64) -> Option<Explanation> {
+        if let Some(found) = &self.obstacles {
+            return found.get(job)?.drain.clone();
+        }
         let (place, _) = self.grants.iter().find(|(place, grant)| {
             place.1 == job
                 && grant.record.stop_reason.is_none()

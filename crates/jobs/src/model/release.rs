@@ -110,9 +110,15 @@ pub(crate) fn advance(
     let name = record.job.release_job_name();
     let step = view.jobs.get(&name);
     let state = record.rollout.release.filter(|state| *state != ReleaseStep::Failed)?;
-    if let Some(step) = step.map(|step| &step.record).filter(|step| !view.has_ended(step)) {
-        let never_ends = step.job.is_service || step.job.schedule.is_some();
-        return never_ends.then(|| fail(stored, &format!("another job is named {name}"), ""));
+    if let Some(step) = step.map(|step| &step.record) {
+        let has_ended = view.has_ended(step);
+        let never_ends = !has_ended && (step.job.is_service || step.job.schedule.is_some());
+        if never_ends || step.job.application_name() != record.job.application_name() {
+            return Some(fail(stored, &format!("another job is named {name}"), ""));
+        }
+        if !has_ended {
+            return None;
+        }
     }
     let (job, version) = (record.job.name.clone(), record.rollout.version);
     let with_state = |state: Option<ReleaseStep>, event: JobEvent| {

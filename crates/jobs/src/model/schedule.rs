@@ -258,7 +258,9 @@ impl JobSnapshot {
         // '/' is the character after '.'.
         let named = self.jobs.range(format!("{job}.")..format!("{job}/"));
         let runs = named.filter(|(name, _)| is_suffix(&name[job.len()..]));
-        runs.map(|(_, stored)| stored).filter(|stored| !stored.record.job.is_service).collect()
+        let owner = self.jobs.get(job).map(|stored| stored.record.job.application_name());
+        let is_own = |run: &Job| !run.is_service && Some(run.application_name()) == owner;
+        runs.map(|(_, stored)| stored).filter(|stored| is_own(&stored.record.job)).collect()
     }
 
     /// Returns the status of the active schedules.
