@@ -43,6 +43,14 @@ const CONSUL_MODULES: [(&str, &str); 2] = [("api", "v1.32.1"), ("sdk", "v0.16.2"
 /// Patroni with its Consul client, in its own virtual environment.
 const PATRONI_CONSUL: [&str; 3] =
     ["patroni[consul]==4.1.5", "py-consul==1.8.0", "psycopg2-binary==2.9.13"];
+/// The shop application of the cluster tests, in its own virtual environment.
+const SHOP: [&str; 5] = [
+    "Django==5.2.20",
+    "gunicorn==27.0.1",
+    "celery==5.7.0",
+    "redis==8.2.1",
+    "psycopg[binary]==3.3.11",
+];
 /// Spark, in its own virtual environment. It needs Java 17.
 const SPARK: &str = "pyspark==4.3.0";
 /// Hadoop Streaming and the local runner.
@@ -171,6 +179,7 @@ pub fn fetch(root: &Path) -> Result<PathBuf, String> {
     python(&dir, "s3tests", &S3_TESTS)?;
     python(&dir, "patroni", &PATRONI)?;
     python(&dir, "kazoo", &KAZOO)?;
+    python(&dir, "shop", &SHOP)?;
     maven(&dir, "kafka", &KAFKA)?;
     maven(&dir, "hbase", &HBASE)?;
     maven(&dir, "solr", &SOLR)?;
