@@ -151,6 +151,7 @@ impl JobClient {
         let mut pinned = Ok(());
         if let Some(job) = change.job_mut() {
             job.validate().map_err(JobError::Invalid)?;
+            *job = job.clone().with_zone_rules().map_err(JobError::Invalid)?;
             // A user who may not read the registry leaves this to the node.
             pinned = pin_image(&self.client, job.clone(), None).await.map(|found| *job = found);
         }
@@ -173,7 +174,7 @@ impl JobClient {
         Err(JobError::Contended(change.name().to_owned()))
     }
 
-    /// Submits a job, replacing a finished job of the same name.
+    /// Submits a job, replacing a finished or a scheduled job of the same name.
     pub async fn submit(&self, job: &Job) -> Result<(), JobError> {
         self.change(JobChange::Submit { job: Box::new(job.clone()), anyway: true }).await.map(drop)
     }

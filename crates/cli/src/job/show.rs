@@ -5,7 +5,7 @@ use crate::client::{ConnectArgs, display_inline};
 use serde_json::json;
 use synod_jobs::{
     Attempt, CustomMetric, DEFAULT_APPLICATION, DryRun, Job, JobClient, JobRecord, JobSnapshot,
-    Rollout, ScalingPolicy, explanation_json, now_ms,
+    ReleaseStep, Rollout, ScalingPolicy, explanation_json, now_ms,
 };
 use synod_jobs_placement::Explanation;
 use synod_supervisor::{line, printable};
@@ -99,7 +99,7 @@ pub(super) fn format_earlier_run(job: &JobRecord, run: &Attempt) -> String {
 /// Prints a service's current version and the versions it can revert to.
 fn print_versions(
     name: &str,
-    Rollout { version, in_progress: open, previous: before, failed, past }: &Rollout,
+    Rollout { version, in_progress: open, previous: before, failed, past, .. }: &Rollout,
 ) {
     let before = before.as_ref().filter(|_| *open);
     match before {
@@ -116,11 +116,20 @@ fn print_versions(
     }
     if let Some(failed) = failed {
         line!(
-            "  version {} was rolled back: {}",
+            "  version {} {}: {}",
             failed.version,
+            if failed.version == *version { "cannot start" } else { "was rolled back" },
             display_inline(failed.why.as_bytes())
         );
     }
+}
+
+/// Describes the release step that a service waits for, if any.
+pub(super) fn describe_release_step(record: &JobRecord) -> Option<String> {
+    let (step, version) = (record.job.release_job_name(), record.rollout.version);
+    record.rollout.release.filter(|state| *state != ReleaseStep::Failed).map(|_| {
+        format!("version {version} waits for its release command: `synod job status {step}`")
+    })
 }
 
 /// Prints a job's full status.
@@ -170,8 +179,12 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
     }
     if job.job.is_service {
         print_versions(name, &job.rollout);
+        if let Some(text) = describe_release_step(job) {
+            line!("  {text}");
+        }
         super::volume_command::print_for_job(view, name);
     }
+    super::schedule::print_status(view, job);
     // For a long-running service, only recent runs are relevant.
     let runs_shown = if job.job.is_service { RUNS_SHOWN } else { usize::MAX };
     for number in 0..view.shown_tasks(job).min(TASKS_SHOWN) {

@@ -54,8 +54,9 @@ impl JobSnapshot {
     /// Whether this is an instance on a drained node that has to stop before its replacement starts.
     /// It must not stop unless the replacement has room.
     fn must_stop_to_move(&self, (node, job, _): &GrantKey) -> bool {
-        let moves =
-            |r: &JobRecord| r.job.is_service && r.job.volumes.is_empty() && self.stops_first(r);
+        let moves = |r: &JobRecord| {
+            r.job.is_service && !r.job.every_node && r.job.volumes.is_empty() && self.stops_first(r)
+        };
         self.drains.contains_key(node)
             && self.jobs.get(job).is_some_and(|known| moves(&known.record))
     }
@@ -79,7 +80,12 @@ impl JobSnapshot {
         state
             .running
             .retain(|other| other.is_reservation || other.job != *job || other.task != *task);
-        Some((state, self.request(&known.record.job, vec![*task], known.modified.unsigned_abs())))
+        let request = self.request(&known.record.job, vec![*task], known.modified.unsigned_abs());
+        if self.returns_to_volumes(&request) {
+            // It is placed before all others.
+            state.pending.clear();
+        }
+        Some((state, request))
     }
 
     /// Whether an instance would get another place if it stopped now, without taking the room of a task
@@ -109,7 +115,10 @@ impl JobSnapshot {
         if let Some(found) = &self.obstacles {
             return found.get(job)?.update.clone();
         }
-        let record = &self.jobs.get(job).filter(|known| self.stops_first(&known.record))?.record;
+        let record = &self.jobs.get(job)?.record;
+        if record.rollout.release.is_some() || !self.stops_first(record) {
+            return None;
+        }
         let (place, _) = self.grants.iter().find(|(place, grant)| {
             place.1 == job
                 && grant.record.version != record.rollout.version

@@ -37,11 +37,18 @@ impl JobSnapshot {
             let record: Option<&TaskRecord> = self.task(&job.job.name, number);
             json!({ "task": number, "record": record })
         };
+        let run = |run: &Stored<JobRecord>| {
+            let state = JobSnapshot::status_word(&run.record, self.task_counts(&run.record));
+            json!({ "job": run.record.job.name, "state": state })
+        };
+        let runs: Vec<Value> = self.runs_of(&job.job.name).into_iter().map(run).collect();
         json!({
             "job": job.job, "application": job.job.application_name(),
             "state": JobSnapshot::status_word(job, counts), "submitted_ms": job.submitted_ms,
             "waiting": waiting, "running": running, "done": done, "failed": failed,
-            "tasks": (0..job.job.count).map(task).collect::<Vec<_>>(),
+            "tasks": (0..self.shown_tasks(job).min(job.job.count)).map(task).collect::<Vec<_>>(),
+            "schedule": job.job.schedule.as_ref().map(|_| &job.schedule),
+            "runs": job.job.schedule.as_ref().map(|_| runs),
             "why": self.explain_pending_at(known, now_ms).as_ref().map(explanation_json),
             "rollout": job.job.is_service.then_some(&job.rollout),
             "open_requests": job.job.scaling.as_ref().and_then(|_| self.in_flight(&job.job.name)),

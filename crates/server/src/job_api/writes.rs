@@ -80,6 +80,7 @@ impl JobApi {
             Rights { users: &users, principal: &caller.identity }.writes_directly(&change);
         if let Some(job) = change.job_mut() {
             job.validate().map_err(JobError::Invalid)?;
+            *job = job.clone().with_zone_rules().map_err(JobError::Invalid)?;
             if let Some(PinnedImage { name, digest: None }) = &job.image {
                 if !is_direct {
                     Rights { users: &users, principal: &caller.identity }.check_image(name)?;
