@@ -15,7 +15,9 @@ def can_write(user: Optional[str], password: str = "") -> bool:
     client = KazooClient(sys.argv[1], sasl_options=options if user else None)
     try:
         client.start(timeout=30)
-        ids = {f"{entry.id.scheme}:{entry.id.id}": entry.perms for entry in client.get_acls(PATH)[0]}
+        ids = {
+            f"{entry.id.scheme}:{entry.id.id}": entry.perms for entry in client.get_acls(PATH)[0]
+        }
         assert ids == {"sasl:kafka": 31, "world:anyone": 1}, ids
         client.set(PATH, b"")
         return True

@@ -172,7 +172,13 @@ class ObjectClient:
         return key.hex()
 
     def request(
-        self, method: str, path: str, query: str = "", body: Any = b"", expires: int = 600, **headers: str
+        self,
+        method: str,
+        path: str,
+        query: str = "",
+        body: Any = b"",
+        expires: int = 600,
+        **headers: str,
     ) -> http.client.HTTPResponse:
         now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         credential = quote(f"{self.key}/{now[:8]}/us-east-1/s3/aws4_request", safe="")

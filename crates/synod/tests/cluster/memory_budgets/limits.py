@@ -17,9 +17,33 @@ import time
 from contextlib import ExitStack
 from typing import Any, Callable, Iterator
 
-from harness import CLIENT, CONSUL, DNS, FRONT, MIB, PAGES, SCALE, ZOOKEEPER
-from harness import ObjectClient, Processes, Refused, call, check, connect, expect, failures
-from harness import field, in_parallel, receive, request, snappy, synod, up_to, varint, wait_for
+from harness import (
+    CLIENT,
+    CONSUL,
+    DNS,
+    FRONT,
+    MIB,
+    PAGES,
+    SCALE,
+    ZOOKEEPER,
+    ObjectClient,
+    Processes,
+    Refused,
+    call,
+    check,
+    connect,
+    expect,
+    failures,
+    field,
+    in_parallel,
+    receive,
+    request,
+    snappy,
+    synod,
+    up_to,
+    varint,
+    wait_for,
+)
 
 MEMORY = "memory budget for requests (512 MiB"
 H2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
@@ -78,7 +102,10 @@ def cells() -> None:
             return call(CLIENT, "POST", "/synod/v1/transaction/run", body)
 
         def nested(levels: int) -> bytes:
-            body = '{"success":[{"request_txn":' * levels + '{"success":[{"request_range":{"key":"YQ=="}}]}'
+            body = (
+                '{"success":[{"request_txn":' * levels
+                + '{"success":[{"request_range":{"key":"YQ=="}}]}'
+            )
             return call(CLIENT, "POST", "/v3/kv/txn", body + "}]}" * levels)
 
         def across(count: int) -> bytes:
@@ -110,7 +137,9 @@ def snapshots() -> None:
     with Processes() as held:
         value = base64.b64encode(os.urandom(MIB)).decode()
         for number in range(40):
-            call(CLIENT, "POST", "/v3/kv/put", json.dumps({"key": b64(str(number)), "value": value}))
+            call(
+                CLIENT, "POST", "/v3/kv/put", json.dumps({"key": b64(str(number)), "value": value})
+            )
 
         def save(_: int) -> None:
             response = held.enter_context(request(CLIENT, "POST", "/v3/maintenance/snapshot", "{}"))
@@ -125,7 +154,16 @@ def jobs() -> None:
         names = (f"job{number}" for number in itertools.count())
 
         def run(*args: str, command: tuple[str, ...] = ("true",)) -> None:
-            synod("job", "run", "--detach", "--name", (name := next(names)), *args, "--command", *command)
+            synod(
+                "job",
+                "run",
+                "--detach",
+                "--name",
+                (name := next(names)),
+                *args,
+                "--command",
+                *command,
+            )
             synod("job", "stop", name)
 
         def deploy(*args: str) -> None:
@@ -139,7 +177,13 @@ def jobs() -> None:
 
         check(
             ("tasks", 10_000, 10_001, "1 to 10000 tasks", lambda n: run(f"--count={n}")),
-            ("tasks together", 40, 41, "1 to 40 tasks", lambda n: run(f"--count={n}", "--together")),
+            (
+                "tasks together",
+                40,
+                41,
+                "1 to 40 tasks",
+                lambda n: run(f"--count={n}", "--together"),
+            ),
             ("a command", 256 << 10, (256 << 10) + 1, "262144", words),
             ("volumes", 8, 9, "at most 8 volumes", volumes),
             ("a volume's path", 255, 256, "255 bytes", lambda n: deploy("--volume=v:" + "p" * n)),
@@ -147,7 +191,13 @@ def jobs() -> None:
             ("check interval", 3600, 3601, "to 1h", lambda n: deploy(f"--check-interval={n}s")),
             ("check timeout", 100, 99, "100ms to", lambda n: deploy(f"--check-timeout={n}ms")),
             ("check failures", 1000, 1001, "1 to 1000", lambda n: deploy(f"--check-failures={n}")),
-            ("check host", 260, 261, "host", lambda n: deploy("--check-path=/", "--check-host", "h" * n)),
+            (
+                "check host",
+                260,
+                261,
+                "host",
+                lambda n: deploy("--check-path=/", "--check-host", "h" * n),
+            ),
         )
 
 
@@ -179,12 +229,22 @@ class ZooKeeper:
         return struct.pack(">i", len(data)) + data
 
     def call(self, kind: int, body: bytes) -> None:
-        if error := struct.unpack_from(">iqi", self._exchange(struct.pack(">ii", 1, kind) + body))[2]:
+        if error := struct.unpack_from(">iqi", self._exchange(struct.pack(">ii", 1, kind) + body))[
+            2
+        ]:
             raise Refused(f"error {error}.")
 
     def create(self, paths: list[str], data: bytes = b"") -> None:
-        rest = self.text(data) + struct.pack(">ii", 1, 31) + self.text(b"world") + self.text(b"anyone") + bytes(4)
-        ops = (struct.pack(">i?i", 1, False, -1) + self.text(path.encode()) + rest for path in paths)
+        rest = (
+            self.text(data)
+            + struct.pack(">ii", 1, 31)
+            + self.text(b"world")
+            + self.text(b"anyone")
+            + bytes(4)
+        )
+        ops = (
+            struct.pack(">i?i", 1, False, -1) + self.text(path.encode()) + rest for path in paths
+        )
         self.call(14, b"".join(ops) + struct.pack(">i?i", -1, True, -1))
 
 
@@ -227,7 +287,10 @@ def consul() -> None:
         def block(count: int) -> None:
             path = b"/v1/kv/none?index=999999999&wait=10m"
             head = b"\x82\x86\x01\x01x\x04" + bytes([len(path)]) + path
-            frames = (struct.pack(">I", len(head))[1:] + struct.pack(">BBI", 1, 5, 2 * n + 1) + head for n in range(count))
+            frames = (
+                struct.pack(">I", len(head))[1:] + struct.pack(">BBI", 1, 5, 2 * n + 1) + head
+                for n in range(count)
+            )
             held.enter_context(connect(CONSUL)).sendall(H2_PREFACE + b"".join(frames))
 
         wait_for(lambda: put("kv/first"))
@@ -241,7 +304,13 @@ def consul() -> None:
             ("keys that Consul reads", 100_000, 100_001, "413", read_keys),
             ("bytes that Consul reads", 127, 129, "413", read_bytes),
             ("a session's body", 2048, 2049, "413", lambda n: put("session/create", "{}".ljust(n))),
-            ("a session's TTL", 86_400, 86_401, "500", lambda n: put("session/create", f'{{"TTL":"{n}s"}}')),
+            (
+                "a session's TTL",
+                86_400,
+                86_401,
+                "500",
+                lambda n: put("session/create", f'{{"TTL":"{n}s"}}'),
+            ),
             ("sessions", 9_998, 9_999, "429", up_to(lambda _: put("session/create"))),
         )
         block(20_000)
@@ -271,11 +340,20 @@ def balancer() -> None:
     threading.Thread(target=serve_backend, args=[backend], daemon=True).start()
     with Processes() as held:
         listen = {"endpoints": CLIENT, "listen": FRONT, "pages": PAGES, "dns": DNS}
-        held.start("proxy", "--register=kept", *(f"--{flag}=127.0.0.1:{port}" for flag, port in listen.items()))
+        held.start(
+            "proxy",
+            "--register=kept",
+            *(f"--{flag}=127.0.0.1:{port}" for flag, port in listen.items()),
+        )
 
         def register(name: str, number: int, padding: int = 0) -> None:
             address = "127.0.0.1" if name == "web" else f"127.1.{number // 250}.{number % 250 + 1}"
-            service = {"Name": name, "ID": f"{name}{number}", "Address": address, "Port": backend.getsockname()[1]}
+            service = {
+                "Name": name,
+                "ID": f"{name}{number}",
+                "Address": address,
+                "Port": backend.getsockname()[1],
+            }
             call(PAGES, "PUT", "/v1/agent/service/register", json.dumps(service).ljust(padding))
 
         def head(fields: str) -> None:
@@ -286,9 +364,16 @@ def balancer() -> None:
 
         def question(size: int) -> bytes:
             """A query for all instances, which EDNS pads to this size."""
-            query = struct.pack(">6H", 1, 0, 1, 0, 0, 1) + b"\x04many\x07service\x06consul\0\0\x21\0\x01"
+            query = (
+                struct.pack(">6H", 1, 0, 1, 0, 0, 1)
+                + b"\x04many\x07service\x06consul\0\0\x21\0\x01"
+            )
             padding = size - len(query) - 15
-            return query + struct.pack(">BHHIHHH", 0, 41, 4096, 0, padding + 4, 12, padding) + bytes(padding)
+            return (
+                query
+                + struct.pack(">BHHIHHH", 0, 41, 4096, 0, padding + 4, 12, padding)
+                + bytes(padding)
+            )
 
         def ask(stream: socket.socket, size: int = 100) -> bytes:
             stream.settimeout(SCALE / 2)
@@ -302,11 +387,23 @@ def balancer() -> None:
         streams = held.enter_context(ExitStack())
         wait_for(lambda: register("web", 0) is None and head("") is None)
         check(
-            ("a head", 64 << 10, (64 << 10) + 1, "431", lambda n: head("A: " + "a" * (n - 36) + "\r\n")),
+            (
+                "a head",
+                64 << 10,
+                (64 << 10) + 1,
+                "431",
+                lambda n: head("A: " + "a" * (n - 36) + "\r\n"),
+            ),
             ("fields", 128, 129, "431", lambda n: head("A: a\r\n" * (n - 1))),
             ("a registration", 64 << 10, (64 << 10) + 1, "4", lambda n: register("web", 0, n)),
             ("a DNS question", 4096, 4097, "closed", ask_once),
-            ("DNS connections", 256, 257, "silent", up_to(lambda _: ask(streams.enter_context(connect(DNS))))),
+            (
+                "DNS connections",
+                256,
+                257,
+                "silent",
+                up_to(lambda _: ask(streams.enter_context(connect(DNS)))),
+            ),
         )
         streams.close()
         check(("registrations", 999, 1000, "1000", up_to(lambda n: register("many", n))))
@@ -327,7 +424,12 @@ def objects() -> None:
         wait_for(lambda: s3.request("PUT", "/box") and s3.request("PUT", "/box/first"))
 
         def policy(size: int) -> None:
-            rule = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::box/*"}
+            rule = {
+                "Effect": "Allow",
+                "Principal": "*",
+                "Action": "s3:GetObject",
+                "Resource": "arn:aws:s3:::box/*",
+            }
             s3.request("PUT", "/box", "policy=", json.dumps({"Statement": rule}).ljust(size))
 
         def grants(count: int) -> None:
@@ -340,19 +442,35 @@ def objects() -> None:
             body = itertools.repeat(bytes(MIB), mib) if mib <= 5 << 10 else b""
             s3.request("PUT", "/box/large", body=body, Content_Length=str(mib * MIB))
             response = s3.request("GET", "/box/large")
-            expect("an object's size", sum(map(len, iter(lambda: response.read(MIB), b""))), mib * MIB)
+            expect(
+                "an object's size", sum(map(len, iter(lambda: response.read(MIB), b""))), mib * MIB
+            )
 
         large = 1280 if shutil.disk_usage(".").free > 16 << 30 else 400
         check(
             ("a policy", 20 << 10, (20 << 10) + 1, "400", policy),
             ("grants", 100, 101, "more than 100", grants),
-            ("a URL's life", 604_800, 604_801, "604800", lambda n: s3.request("GET", "/box", expires=n)),
+            (
+                "a URL's life",
+                604_800,
+                604_801,
+                "604800",
+                lambda n: s3.request("GET", "/box", expires=n),
+            ),
             ("an object in MiB", large, (5 << 10) + 1, "EntityTooLarge", stream),
         )
         in_parallel(lambda n: s3.request("PUT", f"/box/{n}").read(), range(1000))
-        expect("a page of objects", s3.request("GET", "/box", "max-keys=2000").read().count(b"<Key>"), 1000)
+        expect(
+            "a page of objects",
+            s3.request("GET", "/box", "max-keys=2000").read().count(b"<Key>"),
+            1000,
+        )
         in_parallel(lambda n: s3.request("PUT", f"/box{n}").read(), range(10_000))
-        expect("a page of buckets", s3.request("GET", "/", "max-buckets=20000").read().count(b"<Name>"), 10_000)
+        expect(
+            "a page of buckets",
+            s3.request("GET", "/", "max-buckets=20000").read().count(b"<Name>"),
+            10_000,
+        )
 
 
 def series(name: str, label: str, rest: bytes = b"") -> bytes:
@@ -375,10 +493,20 @@ def pushes() -> None:
     with Processes("--monitor-series=1000000"):
 
         def push(group: str, count: int) -> None:
-            call(CLIENT, "PUT", f"/metrics/job/{group}", "".join(f'm{{n="{n}"}} 1\n' for n in range(count)))
+            call(
+                CLIENT,
+                "PUT",
+                f"/metrics/job/{group}",
+                "".join(f'm{{n="{n}"}} 1\n' for n in range(count)),
+            )
 
         def report(body: str, sender: str = "s") -> None:
-            call(CLIENT, "POST", f"/synod/series/tasks?sender={sender}&started=1&sequence={next(sequence)}", body)
+            call(
+                CLIENT,
+                "POST",
+                f"/synod/series/tasks?sender={sender}&started=1&sequence={next(sequence)}",
+                body,
+            )
 
         def samples(count: int) -> str:
             return "".join(f'synod_task_threads{{task="{n}"}} 1\n' for n in range(count))
@@ -387,8 +515,15 @@ def pushes() -> None:
             # Each literal adds five bytes to the 32 MiB of an unknown field, and their length four.
             message, extra = field(15, b"\xff" * (32 * MIB - 8)), size - (32 * MIB - 3) - 4
             count = extra // 5 - 1
-            block = varint(len(message)) + snappy(message[:-count])[4:] + b"\xfc\0\0\0\0\xff" * count
-            call(CLIENT, "POST", "/api/v1/write", block + bytes(size - len(block)) if size > 40 * MIB else block)
+            block = (
+                varint(len(message)) + snappy(message[:-count])[4:] + b"\xfc\0\0\0\0\xff" * count
+            )
+            call(
+                CLIENT,
+                "POST",
+                "/api/v1/write",
+                block + bytes(size - len(block)) if size > 40 * MIB else block,
+            )
 
         def histograms(mib: int) -> None:
             write(series("h", "", field(4, field(12, bytes(8000)))) * (mib * MIB // 8040))
@@ -408,19 +543,27 @@ def pushes() -> None:
 
 
 def lists_and_rules() -> None:
-    rules = [{"record": f"r{n}", "expr": f"count_over_time(vector(1)[{n}s:1s])"} for n in (10, 8_500_000)]
+    rules = [
+        {"record": f"r{n}", "expr": f"count_over_time(vector(1)[{n}s:1s])"} for n in (10, 8_500_000)
+    ]
     with open("rules.yml", "w") as file:
         json.dump({"groups": [{"name": "large", "interval": "1s", "rules": rules}]}, file)
     with Processes("--monitor-rules=../rules.yml", "--monitor-shipped-rules=false"):
 
         def evaluated() -> Any:
             found = json.loads(call(CLIENT, "GET", "/api/v1/rules"))["data"]["groups"][0]["rules"]
-            return found[1]["health"] != "unknown" and [MEMORY in rule.get("lastError", "") for rule in found]
+            return found[1]["health"] != "unknown" and [
+                MEMORY in rule.get("lastError", "") for rule in found
+            ]
 
         expect("memory of a rule", wait_for(evaluated), [False, True])
     with Processes():
         for first in range(0, 3200, 100):
-            write(b"".join(series("wide", f"{n}".ljust(60_000, "x")) for n in range(first, first + 100)))
+            write(
+                b"".join(
+                    series("wide", f"{n}".ljust(60_000, "x")) for n in range(first, first + 100)
+                )
+            )
 
         def listing(path: str) -> Callable[[int], bytes]:
             return lambda limit: call(CLIENT, "GET", f"/api/v1/{path}limit={limit}")
