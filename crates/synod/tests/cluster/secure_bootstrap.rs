@@ -131,7 +131,8 @@ fn secure_bootstrap_never_accepts_unauthenticated_writes() {
 #[test]
 fn replacing_the_cluster_file_without_pauses_restarts_no_service() {
     let dir = tempfile::tempdir().expect("a directory");
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/common/replace_cluster_file.sh");
+    let script =
+        concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/common/replace_cluster_file.sh");
     let mut bash = Command::new("bash");
     bash.args([script, env!("CARGO_BIN_EXE_synod")]).current_dir(dir.path());
     let status = bash.args(free_ports(7).iter().map(u16::to_string)).status();
