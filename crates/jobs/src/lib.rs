@@ -29,6 +29,7 @@ pub mod model;
 mod node;
 mod node_records;
 mod scheduler;
+mod time_zones;
 mod watch;
 
 pub use agent::container::pin_image;
@@ -42,6 +43,7 @@ pub use clock::now_ms;
 pub use model::autoscale::{BalancerLoad, DEFAULT_TARGET_REQUESTS, ScalingPolicy};
 pub use model::autoscale_latency::Latency;
 pub use model::backoff::RestartBackoff;
+pub use model::calendar::ZoneRules;
 pub use model::canary::RequestCounts;
 pub use model::change::{JobChange, JobWrite};
 pub use model::custom_metric::CustomMetric;
@@ -59,10 +61,14 @@ pub use model::records::{
     Attempt, ExtraAllocation, Grant, JobRecord, LicencePool, NodeOffer, RunEnd, StopReason,
     TaskRecord, TaskState,
 };
+pub use model::release::ReleaseStep;
 pub use model::report::{
     ClusterReport, JobReport, JobTotals, NodeReport, QueueReport, ServiceStatus,
 };
 pub use model::rollout::{Rollout, RolloutFailure, ServiceVersion};
+pub use model::schedule::{
+    MissedRuns, Overlap, Schedule, ScheduleState, ScheduleStatus, SkipReason,
+};
 pub use model::scope::{Entries, Obstacles, PAGE_JOBS_MAX, ReadRange, Scope, Visibility};
 pub use model::snapshot::{JobSnapshot, Stored};
 pub use model::spec::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};

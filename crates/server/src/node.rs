@@ -292,6 +292,7 @@ async fn start_apis(
     crate::log_tail::route(&mut router);
     let actions = ConsoleActions::route(&mut router, handle, settings);
     let config = collector_config(context, load.clone(), zookeeper.clone(), everywhere.clone());
+    crate::service_ranking::publish(&router, monitor, &config.findings);
     let recording = synod_diagnose_collector::start(handle, fetch, &config);
     synod_console::add_routes(&mut router, &recording);
     etcd.set_disk_space_probe(disk_space_check(settings, &recording));
@@ -306,7 +307,7 @@ async fn start_apis(
         RootRedirect(synod_api_etcd::service(etcd.clone(), router.sources())),
     );
     let limits = connection_limits(settings);
-    let consul = (!consul_listeners.is_empty()).then(|| consul::start(settings, etcd, &router));
+    let consul = consul::start(settings, etcd, &mut router, !consul_listeners.is_empty());
     let page_options = (settings.cors.value().clone(), settings.open_metrics);
     let own = (handle.clone(), etcd.clone(), listening.to_vec());
     tokio::spawn(cell_listeners::listen(own.0, own.1, own.2, page_options, limits));
@@ -336,6 +337,7 @@ fn collector_config(
         quota_bytes: settings.quota_bytes,
         settings: timeline::settings(settings),
         tracked_objects: timeline::tracked_objects,
+        rare_writes: keyspace.rare_writes().clone(),
         clients: clients.clone(),
         jobs: Arc::new(move || jobs.signals()),
         zookeeper: Arc::new(move || {

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 pub const PORTS: [u16; 3] = [2379, 22379, 32379];
 /// The ZooKeeper client ports, if enabled.
 pub const ZOOKEEPER_PORTS: [u16; 3] = [2181, 22181, 32181];
+/// The ports of Consul's HTTP API, if enabled.
+pub const CONSUL_PORTS: [u16; 3] = [8500, 18500, 28500];
 
 /// Returns the first `nodes` client addresses.
 pub fn endpoints(nodes: usize) -> String {
@@ -25,6 +27,8 @@ pub enum Side {
     Unmonitored(PathBuf),
     /// Synod with its ZooKeeper API enabled.
     AsZooKeeper(PathBuf),
+    /// Synod with its Consul API enabled.
+    AsConsul(PathBuf),
     /// etcd.
     Etcd(PathBuf),
     /// A no-op tonic server.
@@ -91,6 +95,15 @@ impl Servers {
         self.children.iter().map(|c| cpu_of(c.id())).sum()
     }
 
+    /// Returns the total context switches of the threads that are running now.
+    pub fn context_switches(&self) -> f64 {
+        let threads = |child: &Child| std::fs::read_dir(format!("/proc/{}/task", child.id()));
+        let threads = self.children.iter().flat_map(threads).flatten().flatten();
+        let ids = threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok());
+        let fields = ["voluntary_ctxt_switches:", "nonvoluntary_ctxt_switches:"];
+        ids.flat_map(|id| fields.map(|field| status_kib(id, field))).sum()
+    }
+
     /// Returns total anonymous memory and total RSS, in MiB.
     pub fn memory_mib(&self) -> (f64, f64) {
         let of = |name: &str| -> f64 {
@@ -152,6 +165,14 @@ pub(super) fn status_kib(pid: u32, name: &str) -> f64 {
     line.split_whitespace().next().and_then(|n| n.parse().ok()).unwrap_or(0.0)
 }
 
+/// Returns the TCP segments sent in this network namespace so far.
+pub(super) fn tcp_segments() -> f64 {
+    let snmp = std::fs::read_to_string("/proc/net/snmp").unwrap_or_default();
+    let mut rows = snmp.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_whitespace);
+    let mut columns = rows.next().zip(rows.next()).into_iter().flat_map(|(a, b)| a.zip(b));
+    columns.find(|(name, _)| *name == "OutSegs").and_then(|(_, n)| n.parse().ok()).unwrap_or(0.0)
+}
+
 pub(super) fn cpu_of(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |s| s.1).split_whitespace().collect();
@@ -201,7 +222,9 @@ impl Side {
     /// Starts a fresh cluster and waits until every node accepts writes.
     pub fn start(&self, root: &Path, nodes: usize) -> Result<Servers, String> {
         let name = match self {
-            Side::Synod(..) | Side::Unmonitored(_) | Side::AsZooKeeper(_) => "synod",
+            Side::Synod(..) | Side::Unmonitored(_) | Side::AsZooKeeper(_) | Side::AsConsul(_) => {
+                "synod"
+            }
             Side::Etcd(_) => "etcd",
             Side::Noop(_) => "nothing",
         };
@@ -225,6 +248,11 @@ impl Side {
             Side::AsZooKeeper(program) => {
                 let listen =
                     format!("--listen-zookeeper-urls=http://127.0.0.1:{}", ZOOKEEPER_PORTS[i]);
+                let own = ["server", "--listen-http-urls=", &listen];
+                (program, own.map(str::to_owned).into_iter().chain(flags).collect())
+            }
+            Side::AsConsul(program) => {
+                let listen = format!("--listen-consul-urls=http://127.0.0.1:{}", CONSUL_PORTS[i]);
                 let own = ["server", "--listen-http-urls=", &listen];
                 (program, own.map(str::to_owned).into_iter().chain(flags).collect())
             }

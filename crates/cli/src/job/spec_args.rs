@@ -1,6 +1,7 @@
 //! Builds a job from command-line arguments.
 
 use super::lifecycle_args::ProcessArgs;
+use super::schedule::ScheduleArgs;
 use super::{deploy, jobspec};
 use crate::Outcome;
 use clap::Args;
@@ -41,6 +42,8 @@ pub(super) struct JobSpecArgs {
     resources: ResourceArgs,
     #[command(flatten)]
     process: ProcessArgs,
+    #[command(flatten)]
+    schedule: ScheduleArgs,
     /// Number of tasks [default: 1]
     #[arg(long, value_name = "TASKS", conflicts_with = "file")]
     count: Option<u32>,
@@ -318,7 +321,7 @@ impl JobSpecArgs {
             job.isolate_in_application();
         }
         job.validate()?;
-        Ok(job)
+        job.with_zone_rules()
     }
 
     fn apply_flags(self, base: Job) -> Job {
@@ -334,6 +337,7 @@ impl JobSpecArgs {
                 format!("{program}-{:05x}", RandomState::new().hash_one(program) & 0xf_ffff)
             }),
             count: self.count.unwrap_or(requested.count),
+            schedule: self.schedule.into_schedule(),
             gang: self.together,
             run_s: self.run_time,
             reruns: self.reruns.unwrap_or(requested.reruns),

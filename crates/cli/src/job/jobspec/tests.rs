@@ -229,10 +229,10 @@ fn unknown_fields_are_rejected_by_name() {
         (with("count = 3", "volume \"v\" { }"), "the group has volume { ... }"),
         (with("mbits = 10", "mode = \"host\""), "network has mode"),
         (with("nvidia/gpu/V100", "fpga"), "device \"fpga\""),
-        (with("\"batch\"", "\"system\""), "type = \"system\""),
+        (with("\"batch\"", "\"sysbatch\""), "type = \"sysbatch\""),
         (with("count = 3", "count = -1"), "count = -1: a whole number"),
         (with("cores  = 0.5", "cpu = \"1 GHz\""), "a whole number"),
-        (with("priority = 70", "periodic { }"), "the job has periodic"),
+        (with("priority = 70", "multiregion { }"), "the job has multiregion"),
         (with("\"exec\"", "\"docker\""), "needs an image"),
         (with("\"exec\"", "\"java\""), "driver"),
         (with("command = \"sh\"", "image = \"a\""), "needs driver"),
@@ -248,4 +248,28 @@ fn unknown_fields_are_rejected_by_name() {
         let reason = parse(&text, false).map(|(job, _)| job).expect_err(wanted);
         assert!(reason.contains(wanted), "{wanted}: {reason}");
     }
+}
+
+#[test]
+fn system_job_with_check_restart_is_read() {
+    let file = r#"job "agent" {
+      type = "system"
+      group "all" {
+        network {
+          port "http" { }
+        }
+        service {
+          check {
+            check_restart { limit = 5 }
+            interval = "10s"
+          }
+        }
+        task "agent" {
+          config { command = "agent" }
+        }
+      }
+    }"#;
+    let (job, _) = parse(file, true).expect("the file is valid");
+    assert!(job.is_service && job.every_node);
+    assert_eq!((job.restart_unhealthy_ms, job.validate()), (Some(20_000), Ok(())));
 }
