@@ -77,7 +77,9 @@ impl Origin<'_> {
             "depends_on" => names_to_mapping(value, &json!({ "condition": "service_started" })),
             "networks" => names_to_mapping(value, &Value::Null),
             "extra_hosts" => hosts_to_list(value),
-            "dns" | "dns_search" | "tmpfs" => drop(as_list(value)),
+            "dns" | "dns_search" | "tmpfs" => {
+                as_list(value);
+            }
             "secrets" | "configs" => {
                 as_list(value).iter_mut().for_each(|entry| string_to_mapping(entry, "source"));
             }

@@ -10,6 +10,7 @@ use synod_diagnose::{
     CellSignals, ClientErrors, ClientPattern, EXPOSED_PROXIES, LeaderChange, LockWait, PeerView,
     Signals,
 };
+use synod_diagnose::{CERTIFICATES, CertificateRecord};
 use synod_http::{ClientError, ClientLoad};
 use synod_kv_runtime::{DialFailure, MemberHandle, TcpStats, tcp_stats};
 use synod_kv_services::deadlock;
@@ -26,6 +27,9 @@ const WRITE_WINDOW_SAMPLES: usize = 6;
 const LEADER_CHANGES_MAX: usize = 20;
 /// Number of top request kinds reported.
 const TOP_REQUESTS: usize = 5;
+/// Maximum number of certificates examined, and of bytes read to list them.
+const CERTIFICATES_MAX: usize = 1_000;
+const CERTIFICATES_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of exposed proxies reported, and of bytes read to list them.
 const PROXIES_MAX: usize = 20;
 const PROXIES_BYTES_MAX: usize = 4 << 10;
@@ -77,7 +81,7 @@ struct SampleHistory {
 #[derive(Clone)]
 pub(crate) struct SignalSampler {
     handle: MemberHandle,
-    config: CollectorConfig,
+    pub(crate) config: CollectorConfig,
     history: Arc<Mutex<SampleHistory>>,
     /// The previous run's shutdown reason.
     pub(crate) previous_exit: Arc<OnceLock<String>>,
@@ -252,6 +256,23 @@ fn exposed_proxies(handle: &MemberHandle) -> Vec<String> {
     pairs.iter().filter_map(|kv| parse(&kv.value)).map(|address| address.to_string()).collect()
 }
 
+/// Describes the first certificates that are not being obtained or renewed, if this is the leader.
+fn certificate_problems(handle: &MemberHandle) -> Vec<String> {
+    if !handle.is_leader() {
+        return Vec::new();
+    }
+    let end = format!("{}0", CERTIFICATES.trim_end_matches('/'));
+    let range = KeyRange { key: CERTIFICATES.into(), end: end.into() };
+    let pairs = handle.published().page(&range, CERTIFICATES_MAX, CERTIFICATES_BYTES_MAX);
+    let (pairs, now) = (pairs.unwrap_or_default(), (unix_ms(SystemTime::now()) / 1_000) as i64);
+    let reports = pairs.iter().filter_map(|kv| {
+        let record: CertificateRecord = serde_json::from_slice(&kv.value).ok()?;
+        let report = record.report(&String::from_utf8_lossy(&kv.key[CERTIFICATES.len()..]), now)?;
+        Some(report.replace(char::is_control, " "))
+    });
+    reports.take(PROXIES_MAX).collect()
+}
+
 /// Converts a client's request statistics to the signal type.
 fn to_pattern(ClientLoad { client, call, keys, rate, in_flight }: ClientLoad) -> ClientPattern {
     ClientPattern { client, call, keys, rate, open: in_flight }
@@ -364,6 +385,7 @@ impl SignalSampler {
             votes: !handle.is_learner(),
             rebuild_reason: lost_state(handle),
             snapshots: snapshots(handle),
+            rare_write_ms: self.config.rare_writes.latest_ms(),
             applied: published.applied(),
             revision: published.revision(),
             writing_ms: handle.metrics().journal_writing.age().as_millis() as u64,
@@ -401,6 +423,7 @@ impl SignalSampler {
             sealing: (self.config.sealing)(),
             open_addresses: (self.config.open_addresses)(),
             exposed_proxies: exposed_proxies(handle),
+            certificate_problems: certificate_problems(handle),
             deadlock: history.deadlock.clone(),
             before: self.previous_exit.get().cloned().unwrap_or_default(),
             ends: self.exit_reason.get().cloned().unwrap_or_default(),

@@ -22,6 +22,8 @@ mod load;
 mod lost_state;
 mod machine;
 mod proxies;
+mod certificates;
+mod recurrence;
 mod remediation;
 mod restarts;
 mod sealing;
@@ -40,7 +42,11 @@ pub use diagnosis::{
 pub use exhaustion::NO_INODES;
 pub use health_checks::{CheckHistory, CheckResult, HealthTransition};
 pub use history::{IncidentHistory, IncidentRecord, trim_history};
+pub use certificates::{CERTIFICATES, CertificateRecord};
 pub use proxies::EXPOSED_PROXIES;
+pub use recurrence::{
+    Fingerprint, INCIDENT_NOTES, IncidentMemory, KnownIncident, NOTE_BYTES_MAX, NOTES_MAX,
+};
 pub use remediation::pick_successor;
 pub use sealing::SealingProblem;
 pub use signals::{

@@ -1,5 +1,6 @@
 //! Listeners: connection limits, timeouts, and HTTP/1 and HTTP/2 on one port.
 
+use crate::coalesce::coalesce_writes;
 use crate::preface::{SniffedStream, sniff_protocol};
 use crate::router::{Caller, Router, ServedPaths};
 use crate::stats::{ConnectionGuard, Metered, ServerStats};
@@ -103,6 +104,7 @@ impl InProcess {
             address: LOCAL_ADDRESS,
             certificate: None,
             encrypted: false,
+            tls_version: None,
             identity: Principal::Member,
         })
     }
@@ -314,16 +316,25 @@ async fn establish(
     address: SocketAddr,
     guard: ConnectionGuard,
     listener: &mut Listener,
-) -> Option<(SniffedStream<Metered<Stream>>, bool, PeerCertificate)> {
+) -> Option<Established> {
     let (stream, peer) = match stream {
         Stream::Plain(stream) => accept_tls(stream, address, listener).await?,
         local => (local, PeerCertificate::default()),
     };
+    let tls_version = stream.tls_version();
     let metered = Metered { stream, guard, write_timer: None };
     match tokio::time::timeout(HEADER_TIMEOUT, sniff_protocol(metered)).await {
-        Ok(Ok(Some((metered, http2)))) => Some((metered, http2, peer)),
+        Ok(Ok(Some((metered, http2)))) => Some(Established { metered, http2, peer, tls_version }),
         _ => None,
     }
+}
+
+/// A connection that is ready for its first request.
+struct Established {
+    metered: SniffedStream<Metered<Stream>>,
+    http2: bool,
+    peer: PeerCertificate,
+    tls_version: Option<&'static str>,
 }
 
 /// Performs the TLS handshake if the listener has TLS. On a dual listener, clears `listener.tls`
@@ -361,18 +372,22 @@ async fn serve_connection(
         begun = establish(stream, address, open, &mut listener) => begun,
         () = too_late => None,
     };
-    let Some((metered, http2, peer)) = begun else { return };
+    let Some(Established { metered, http2, peer, tls_version }) = begun else { return };
     let Listener { router, streams, tls, serves, .. } = listener;
     let certificate = peer
         .serial()
         .map(|serial| Arc::new(ClientCertificate::new(peer.name.clone(), &serial, peer.issued_ms)));
-    let caller =
-        Caller { address, certificate, encrypted: tls.is_some(), identity: Principal::Anonymous };
+    let caller = Caller {
+        address,
+        certificate,
+        encrypted: tls.is_some(),
+        tls_version,
+        identity: Principal::Anonymous,
+    };
     let service = service_fn(move |request| {
         let (router, caller) = (router.clone(), caller.clone());
         async move { Ok::<_, Infallible>(router.dispatch(serves, request, caller).await) }
     });
-    let metered = TokioIo::new(metered);
     let serving = async {
         if http2 {
             let mut http = http2::Builder::new(TokioExecutor::new());
@@ -384,23 +399,27 @@ async fn serve_connection(
                 .max_concurrent_streams(streams)
                 .initial_stream_window_size(1 << 20)
                 .initial_connection_window_size(16 << 20);
-            let mut connection = pin!(http.serve_connection(metered, service));
-            tokio::select! {
-                biased;
-                served = connection.as_mut() => return served,
-                () = stats.on_drain() => connection.as_mut().graceful_shutdown(),
-            }
-            return connection.await;
+            let (stream, flusher) = coalesce_writes(metered);
+            let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
+            let until_closed = async {
+                tokio::select! {
+                    biased;
+                    served = connection.as_mut() => return served,
+                    () = stats.on_drain() => connection.as_mut().graceful_shutdown(),
+                }
+                connection.await
+            };
+            return flusher.drive(until_closed).await?.map_err(io::Error::other);
         }
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-        let mut connection = pin!(http.serve_connection(metered, service));
+        let mut connection = pin!(http.serve_connection(TokioIo::new(metered), service));
         tokio::select! {
             biased;
-            served = connection.as_mut() => return served,
+            served = connection.as_mut() => return served.map_err(io::Error::other),
             () = stats.on_drain() => connection.as_mut().graceful_shutdown(),
         }
-        connection.await
+        connection.await.map_err(io::Error::other)
     };
     let revoked = async {
         match &tls {

@@ -24,7 +24,7 @@ mod volumes;
 
 pub use content::Archive;
 pub use image_cache::{Image, ImageCache};
-pub use network::{Endpoint, NameTable, Network, NetworkSpec, Services};
+pub use network::{Calls, Endpoint, NameTable, Network, NetworkSpec, Services};
 pub use registry::{PinnedImage, Registry};
 pub use rootfs::exec_in_rootfs;
 pub use runtime::{ContainerRuntime, ContainerTask};

@@ -214,6 +214,14 @@ impl ContainerOptions {
         *self == ContainerOptions::default()
     }
 
+    /// Returns the names of the cluster's files that are mounted.
+    pub fn files(&self) -> impl Iterator<Item = &String> {
+        self.mounts.iter().filter_map(|mount| match &mount.source {
+            MountSource::File { name, .. } => Some(name),
+            _ => None,
+        })
+    }
+
     /// Returns whether a capability such as `CAP_NET_ADMIN` may be in `cap_add`.
     pub fn may_add(capability: &str) -> bool {
         ADDABLE_CAPABILITIES.contains(&capability) || CAPABILITIES.contains(&capability)

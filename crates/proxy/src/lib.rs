@@ -14,10 +14,11 @@
 //!
 //! **Must not know**: consensus, the keyspace.
 
+mod acme;
 mod admin;
 mod body;
+mod callers;
 mod catalog;
-mod consul;
 mod dns;
 mod downstream;
 mod error;
@@ -40,11 +41,11 @@ mod traffic;
 mod tunnel;
 mod upstream;
 
+pub use acme::{AcmeSettings, LETS_ENCRYPT, certificate_file, certificate_key, maintain_certificates};
 pub use catalog::Catalog;
-pub use consul::registration::{Registrar, RegistrarFuture, Registration};
 pub use dns::server::DnsServer;
 pub use http1::reserialize;
-pub use listen::{AdminServer, Proxy};
+pub use listen::{AdminServer, ConsulHandler, Proxy};
 pub use route_table::{ROUTES, RouteTarget, route_key};
 pub use settings::{HashBy, Settings, Timeouts};
 pub use traffic::Traffic;

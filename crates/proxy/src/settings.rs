@@ -25,6 +25,8 @@ pub struct Settings {
     pub tls: Option<Arc<Tls>>,
     /// Requires a PROXY protocol header from another load balancer on each connection.
     pub proxy_protocol: bool,
+    /// Records the request series of services.
+    pub record: bool,
     /// DNS domain, as in `web.service.DOMAIN`.
     pub domain: String,
     /// Datacenter names accepted from Consul clients. The first is the one reported.
@@ -35,10 +37,6 @@ impl Settings {
     /// Returns whether `datacenter` names this cluster.
     pub(crate) fn is_own_datacenter(&self, datacenter: &str) -> bool {
         self.datacenters.iter().any(|own| own.eq_ignore_ascii_case(datacenter))
-    }
-
-    pub(crate) fn datacenter(&self) -> &str {
-        self.datacenters.first().map_or("", String::as_str)
     }
 }
 
@@ -52,6 +50,7 @@ impl Default for Settings {
             timeouts: Timeouts::default(),
             tls: None,
             proxy_protocol: false,
+            record: true,
             domain: "synod".into(),
             // `dc1` is Consul's default.
             datacenters: vec!["synod".into(), "dc1".into()],

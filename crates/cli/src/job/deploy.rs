@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_jobs::{
     Job, JobClient, JobRecord, JobSnapshot, PinnedImage, RolloutFailure, Stored, TaskState, now_ms,
+    qualified_name,
 };
 use synod_supervisor::{line, note};
 
@@ -37,6 +38,10 @@ pub struct DeployArgs {
     /// or Compose file (compose.yaml)
     #[arg(value_name = "NAME|FILE")]
     name: String,
+    /// Application that owns the service; its name is put before the service's, and an image runs
+    /// in its network [default: the current one, or else default]
+    #[arg(long, value_name = "NAME")]
+    application: Option<String>,
     /// Number of instances, or a range to autoscale within: 5, or 2..10 [default: 1, or the current
     /// count]
     #[arg(long, value_parser = scaling::parse_count, value_name = "INSTANCES")]
@@ -140,8 +145,11 @@ impl DeployArgs {
             self.hosts.extend(file.hosts);
             file.job
         });
+        if let Some(application) = &self.application {
+            self.name = qualified_name(application, &self.name);
+        }
         let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
-        let jobs = JobClient::new(client.clone());
+        let jobs = JobClient::new(client.clone()).for_job(&self.name);
         let change = |current: Option<&Job>| self.job(file.as_ref(), current);
         let view = with_timeout(&self.connect, jobs.view()).await?;
         let current = view.jobs.get(&self.name).map(|known| &known.record.job);
@@ -179,6 +187,23 @@ impl DeployArgs {
             .collect();
         let is_own = |arg: &&String| own.iter().any(|own| arg.split('=').next() == Some(own));
         self.command.iter().skip(1).filter(is_own).collect()
+    }
+
+    /// Puts the service into its application. A new one's image runs in the application's network,
+    /// and an existing service stays in the network that it has.
+    fn assign_application(&self, job: &mut Job, current: Option<&Job>) {
+        let named = Some(job.application.clone()).filter(|name| !name.is_empty());
+        let inherited = current.map(|current| current.application_name().to_owned());
+        if job.isolation.is_none() && job.image.is_some() {
+            job.isolation = current.and_then(|current| current.isolation.clone());
+        }
+        if let Some(application) = self.application.clone().or(named).or(inherited) {
+            job.set_application(&application);
+        }
+        job.name.clone_from(&self.name);
+        if current.is_none_or(|current| current.image.is_none()) {
+            job.isolate_in_application();
+        }
     }
 
     /// Builds the job by applying the flags to the job file, or else to the current job.
@@ -227,6 +252,7 @@ impl DeployArgs {
             job.command =
                 if in_image { self.command.clone() } else { absolute_command(&self.command)? };
         }
+        self.assign_application(&mut job, current);
         match job.command.is_empty() && job.image.is_none() {
             true => Err(format!(
                 "there is no service {:?} yet: say what it runs with --image IMAGE or \
@@ -262,6 +288,9 @@ pub(super) async fn scale(
         ));
     }
     let change = |current: Option<&Job>| {
+        if current.is_some_and(|job| job.every_node) {
+            return Err(format!("{name} runs on every node, so it has no count to set"));
+        }
         apply_scaling(require_service(name, current)?, Some(count), ScalingTargets::default())
     };
     let version = with_timeout(connect, jobs.deploy(name, false, change)).await?;
@@ -327,7 +356,7 @@ pub(super) async fn wait_healthy(
     name: &str,
     version: u64,
 ) -> Outcome {
-    let mut views = watch_views(connect, jobs).await?;
+    let mut views = watch_views(connect, &jobs.for_job(name)).await?;
     let mut progress =
         RolloutProgress { started: Instant::now(), reported: BTreeSet::new(), healthy: 0 };
     loop {
@@ -339,6 +368,13 @@ pub(super) async fn wait_healthy(
             return Err(format!("job {name:?} was stopped"));
         }
         if let Some(failed) = rollout.failed.as_ref().filter(|failed| failed.version == version) {
+            if rollout.version == version {
+                return Err(format_failure(
+                    name,
+                    failed,
+                    "no instance starts until you deploy again",
+                ));
+            }
             let next = format!("the previous version keeps running (version {})", rollout.version);
             return Err(format_failure(name, failed, &next));
         }
@@ -348,7 +384,7 @@ pub(super) async fn wait_healthy(
                 rollout.version
             ));
         }
-        if !rollout.in_progress && view.healthy_count(record) == record.job.count as usize {
+        if !rollout.in_progress && view.healthy_count(record) == view.desired_count(&record.job) {
             print_deployed(connect, name, version, &instance_nodes(&view, record));
             return Ok(());
         }
@@ -397,15 +433,15 @@ impl RolloutProgress {
     /// Reports how many instances are healthy and what blocks the rest, without repeats.
     fn report(&mut self, view: &JobSnapshot, known: &Stored<JobRecord>) {
         let (record, name) = (&known.record, &known.record.job.name);
-        let healthy = view.healthy_count(record);
+        let (healthy, desired) = (view.healthy_count(record), view.desired_count(&record.job));
         if std::mem::replace(&mut self.healthy, healthy) != healthy && healthy > 0 {
-            note(&format!("{healthy} of {} instances are healthy", record.job.count));
+            note(&format!("{healthy} of {desired} instances are healthy"));
             self.started = Instant::now();
         }
         if self.started.elapsed() < REPORT_DELAY {
             return;
         }
-        let mut message = Vec::new();
+        let mut message = Vec::from_iter(show::describe_release_step(record));
         if let Some(reason) = view
             .explain_pending(known)
             .or_else(|| view.explain_blocked_drain(name, now_ms()))
@@ -419,7 +455,7 @@ impl RolloutProgress {
                 message.push(format!("{name}/{number} is not healthy yet: {}", task.health_error));
             }
         }
-        if healthy == record.job.count as usize && record.rollout.previous.is_none() {
+        if healthy == desired && record.rollout.previous.is_none() {
             message.push(format!(
                 "all instances of {name} are healthy, but the scheduler has not confirmed it: it may be \
                  of an older release"

@@ -3,16 +3,19 @@
 mod compose;
 mod deploy;
 mod drain;
+mod exec;
 mod hold;
 mod jobspec;
 mod jobspec_blocks;
 mod lifecycle_args;
 mod locality;
+mod log_search;
 mod logs;
 mod nodes;
 pub(crate) mod output;
 mod placement_bench;
 mod scaling;
+mod schedule;
 mod show;
 mod spec_args;
 mod volume_command;
@@ -27,7 +30,7 @@ pub(crate) use spec_args::parse_seconds;
 use std::path::PathBuf;
 use std::time::Duration;
 pub(crate) use synod_jobs::model::units::parse_bytes;
-use synod_jobs::{Job, JobClient, JobError, QueueShare, agent::shim};
+use synod_jobs::{Job, JobClient, JobError, QueueShare, Scope, agent::shim};
 use synod_supervisor::{note, terminal};
 pub use volume_command::{VolumeArgs, run as run_volume};
 
@@ -77,7 +80,11 @@ enum JobCommand {
         /// first
         #[arg(long, conflicts_with = "follow")]
         earlier: bool,
+        #[command(flatten)]
+        search: log_search::SearchArgs,
     },
+    /// Run a command, or a shell, inside a running task, with its user and environment
+    Exec(exec::ExecArgs),
     /// Stop a job and wait for its tasks to exit; they are signalled, then killed after their grace
     /// period
     Stop {
@@ -105,10 +112,22 @@ enum JobCommand {
         /// Service or job name
         job: String,
     },
+    /// Start a run of a scheduled job now, and stream its output until it finishes
+    Trigger {
+        /// Job name
+        job: String,
+        /// Return without waiting for the run to finish
+        #[arg(long)]
+        detach: bool,
+    },
     /// Drain a node: move services elsewhere first, let jobs finish, and start no new tasks
     Drain(drain::DrainArgs),
     /// List jobs
-    List,
+    List {
+        /// List only this application's jobs
+        #[arg(long, value_name = "NAME")]
+        application: Option<String>,
+    },
     /// List nodes with their state and their offered and free resources
     Nodes,
     /// Remove a lost or stopped node from `synod job nodes` and from the diagnosis
@@ -166,6 +185,27 @@ enum JobCommand {
     },
 }
 
+impl JobCommand {
+    /// Returns the jobs that the command reads.
+    fn scope(&self) -> Scope {
+        match self {
+            JobCommand::Run { spec, .. } | JobCommand::Plan(spec) => spec.scope(),
+            JobCommand::Status { job }
+            | JobCommand::Logs { job, .. }
+            | JobCommand::Trigger { job, .. }
+            | JobCommand::Exec(exec::ExecArgs { job, .. })
+            | JobCommand::Stop { job }
+            | JobCommand::Scale { job, .. }
+            | JobCommand::Revert { job, .. }
+            | JobCommand::Restart { job } => Scope::Job(job.clone()),
+            JobCommand::Nodes | JobCommand::Licence { .. } | JobCommand::Queue { .. } => {
+                Scope::Capacity
+            }
+            _ => Scope::All,
+        }
+    }
+}
+
 impl JobArgs {
     /// Returns whether the command supervises a task or holds resources, and so must survive a
     /// closed stdout.
@@ -207,21 +247,22 @@ impl JobArgs {
             return Ok(());
         }
         let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
+        let jobs = jobs.scoped(self.command.scope());
         match self.command {
             JobCommand::Run { spec, detach, anyway: force } => {
                 let job = submit(&connect, &jobs, *spec, force).await?;
-                if detach {
-                    show::print_submitted(&connect, &job.name);
-                    return Ok(());
-                }
-                match logs::follow_until_done(&connect, &jobs, &job.name).await? {
-                    0 => Ok(()),
-                    code => terminal::exit(code),
-                }
+                schedule::describe_next_run(&job).iter().for_each(|text| note(text));
+                follow_job(&connect, &jobs, &job.name, detach || job.schedule.is_some()).await
+            }
+            JobCommand::Trigger { job, detach } => {
+                let run = schedule::run_now(&with_timeout(&connect, jobs.view()).await?, &job)?;
+                with_timeout(&connect, jobs.submit(&run)).await?;
+                follow_job(&connect, &jobs, &run.name, detach).await
             }
             JobCommand::Plan(spec) => {
                 let view = with_timeout(&connect, jobs.view()).await?;
-                show::print_plan(&connect, &view, &locality::add_hints(spec.job(&view)?).await);
+                let job = locality::add_hints(spec.job(&view)?).await;
+                show::print_plan(&connect, &job, &with_timeout(&connect, jobs.plan(&job)).await?);
                 Ok(())
             }
             JobCommand::Status { job } => {
@@ -230,6 +271,13 @@ impl JobArgs {
             JobCommand::Logs { job, task, stderr, earlier: true, .. } => {
                 let view = with_timeout(&connect, jobs.view()).await?;
                 logs::print_earlier_runs(&connect, &view, &job, (task, stderr)).await
+            }
+            JobCommand::Logs { job, task, stderr, follow, search, .. } if search.is_given() => {
+                search.run(&connect, &jobs, &job, (task, stderr), follow).await
+            }
+            JobCommand::Exec(args) => {
+                let view = with_timeout(&connect, jobs.view()).await?;
+                terminal::exit(args.run(&connect, &view).await?)
             }
             JobCommand::Logs { job, task, stderr, follow, .. } => {
                 logs::print_logs(&connect, &jobs, &job, (task, stderr), follow).await
@@ -244,10 +292,7 @@ impl JobArgs {
             }
             JobCommand::Restart { job } => deploy::restart(&connect, &jobs, &job).await,
             JobCommand::Drain(args) => args.run(&connect, &jobs).await,
-            JobCommand::List => {
-                show::list(&connect, &with_timeout(&connect, jobs.view()).await?);
-                Ok(())
-            }
+            JobCommand::List { application } => show::list(&connect, &jobs, application).await,
             JobCommand::Hold(args) => args.run(&connect, jobs.client()).await,
             JobCommand::Grants => hold::list(&connect, &jobs.client()).await,
             JobCommand::Nodes => {
@@ -289,6 +334,18 @@ impl JobArgs {
     }
 }
 
+/// Streams a submitted job's output and exits as the job does. With `detach`, only prints its name.
+async fn follow_job(connect: &ConnectArgs, jobs: &JobClient, name: &str, detach: bool) -> Outcome {
+    if detach {
+        show::print_submitted(connect, name);
+        return Ok(());
+    }
+    match logs::follow_until_done(connect, jobs, name).await? {
+        0 => Ok(()),
+        code => terminal::exit(code),
+    }
+}
+
 /// Submits a job. Unless `force` is set, rejects a job that no node could run.
 async fn submit(
     connect: &ConnectArgs,
@@ -312,7 +369,7 @@ async fn submit(
 /// Runs `synod explain job`, which shows a job's status and why it is waiting.
 pub(crate) async fn explain(connect: &ConnectArgs, name: &str) -> Outcome {
     let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
-    show::print_job(connect, &with_timeout(connect, jobs.view()).await?, name)
+    show::print_job(connect, &with_timeout(connect, jobs.for_job(name).view()).await?, name)
 }
 
 /// Applies the timeout to a call and converts its error to a message.

@@ -14,8 +14,6 @@ use std::path::Path;
 use synod_oci::{Digest, MEDIA_TYPES};
 use synod_s3::client::Repository;
 
-/// The repository through which content is uploaded. It has no manifests, so no listing shows it.
-const CONTENT_REPOSITORY: &str = "synod-content";
 const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 
@@ -63,10 +61,13 @@ async fn upload_file(
 }
 
 impl Registry {
-    /// Uploads the content of a mount. It is kept for a day, and while a job refers to it.
-    pub async fn upload_content(&self, archive: &Archive) -> Result<(), String> {
+    /// Uploads the content of a mount. It is kept for a day, and while a job refers to it. It
+    /// passes through a repository of the application, whose role may write there.
+    pub async fn upload_content(&self, application: &str, archive: &Archive) -> Result<(), String> {
         let digest = archive.content.digest.as_ref().ok_or("the archive has no digest")?;
-        let repository = Repository::new(self.buckets.account(), CONTENT_REPOSITORY)?;
+        let own = format!("{application}/content");
+        let name = if synod_oci::validate_name(&own).is_ok() { own.as_str() } else { "content" };
+        let repository = Repository::new(self.buckets.account(), name)?;
         repository.upload(digest, archive.bytes.as_slice()).await
     }
 

@@ -5,8 +5,8 @@
 //! | key `synod/acme/host/HOST` | a [`CertificateRecord`]; its existence asks for a certificate |
 //! | key `synod/acme/order/HOST` | nothing; bound to the session of the balancer that is ordering |
 //! | key `synod/acme/challenge/TOKEN` | the answer to an HTTP challenge; bound to the same session |
-//! | secret file `acme/account` | the private key of the cluster's account |
-//! | secret file `acme/certificate/HOST` | the certificate chain and its private key, as PEM |
+//! | secret file `.acme/account` | the private key of the cluster's account |
+//! | secret file `.acme/certificate/HOST` | the certificate chain and its private key, as PEM |
 //!
 //! **Invariants**
 //! - A certificate stays in use until its successor has been stored, whatever else fails.
@@ -53,9 +53,10 @@ pub fn certificate_key(route: &str) -> Result<String, String> {
     Ok(format!("{CERTIFICATES}{host}"))
 }
 
-/// Returns the name of the cluster's file with a host's certificate and private key.
+/// Returns the name of the cluster's file with a host's certificate and private key. No
+/// application's name begins with a dot, so no application's role covers it.
 pub fn certificate_file(host: &str) -> String {
-    format!("acme/certificate/{host}")
+    format!(".acme/certificate/{host}")
 }
 
 /// A certificate that is ready for handshakes.

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 const PREFIX: &str = "synod/acme/";
 const ORDERS: &str = "synod/acme/order/";
 const CHALLENGES: &str = "synod/acme/challenge/";
-const ACCOUNT_FILE: &str = "acme/account";
+const ACCOUNT_FILE: &str = ".acme/account";
 
 /// How soon another balancer takes over the order of one that has died.
 const SESSION_TTL: Duration = Duration::from_secs(5);
@@ -218,16 +218,16 @@ async fn order(
     let AcmeSettings { directory, email, http } = settings;
     let key = account_key(session).await?;
     let mut account = Account::open(http.clone(), directory, &key, email.as_deref()).await?;
-    let (order, challenge) = account.order(host).await?;
+    let (placed, challenge) = account.order(host).await?;
     if let Some(challenge) = challenge {
         let key = format!("{CHALLENGES}{}", challenge.token);
         client.put(&key, challenge.answer.clone(), session.id()).await.map_err(|e| e.to_string())?;
         sleep(PROPAGATION_DELAY).await;
-        account.validate(&order, &challenge).await?;
+        account.validate(&placed, &challenge).await?;
     }
-    let pem = account.finalize(&order).await?;
+    let pem = account.finalize(&placed).await?;
     let Loaded { not_before, not_after, .. } = Loaded::parse(pem.as_bytes())?;
-    let generation = store(session, host, pem).await?;
+    let generation = store_file(session, host, pem).await?;
     let record = CertificateRecord { generation, not_before, not_after, ..CertificateRecord::default() };
     if record.due_at() <= now() {
         // Without a delay, this would order certificates until the CA's limit is reached.
@@ -237,7 +237,7 @@ async fn order(
 }
 
 /// Writes a certificate's file, and returns its generation. CAs issue only a few a week.
-async fn store(session: &Session, host: &str, pem: String) -> Result<i64, String> {
+async fn store_file(session: &Session, host: &str, pem: String) -> Result<i64, String> {
     let (file, mut attempts) = (certificate_file(host), 0);
     loop {
         attempts += 1;

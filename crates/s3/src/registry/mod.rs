@@ -12,7 +12,7 @@
 //! - An object under `blobs/` matches the SHA-256 in its name.
 //! - Everything that a manifest references existed when the manifest was accepted.
 
-mod blobs;
+pub(crate) mod blobs;
 pub mod gc;
 mod links;
 mod lists;
@@ -77,6 +77,19 @@ pub fn is_registry_path(path: &str) -> bool {
     path == "/v2" || path.starts_with("/v2/")
 }
 
+/// Returns the part of the bucket on which a request needs a permission: its repository, or all.
+fn permission_scope(path: &Route) -> String {
+    match path {
+        Route::Tags(name)
+        | Route::Manifest(name, _)
+        | Route::Blob(name, _)
+        | Route::Referrers(name, _)
+        | Route::Uploads(name)
+        | Route::Upload(name, _) => format!("{BUCKET}/{name}"),
+        _ => BUCKET.to_owned(),
+    }
+}
+
 /// Handles a registry request.
 pub async fn handle(ctx: Arc<StoreContext>, request: Request) -> S3Result<Response<Body>> {
     let (head, body) = request.into_parts();
@@ -93,7 +106,7 @@ pub async fn handle(ctx: Arc<StoreContext>, request: Request) -> S3Result<Respon
         })?;
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
         if path != Route::Base {
-            requester.check_role(&ctx, BUCKET, !reads)?;
+            requester.check_role(&ctx, &permission_scope(&path), !reads)?;
         }
         Ok((requester, path, query))
     };
@@ -104,7 +117,7 @@ pub async fn handle(ctx: Arc<StoreContext>, request: Request) -> S3Result<Respon
             return Err(error);
         }
     };
-    let ctx = requester.restrict(ctx, BUCKET, None);
+    let ctx = requester.restrict(ctx, &permission_scope(&path), None);
     let call = S3Request { ctx, head, query, bucket: BUCKET.into(), key: String::new(), requester };
     let mut response = dispatch(call, path, body).await?;
     response

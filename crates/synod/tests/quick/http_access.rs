@@ -10,12 +10,13 @@ use synod_testkit::{Process, scaled, wait_until};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Users with a single permission. Each user's password is their name.
-const ENOUGH: [(&str, &str, &[&str]); 6] = [
+const ENOUGH: [(&str, &str, &[&str]); 7] = [
     ("few", "readwrite", &["app/", "--prefix"]),
     ("metrics", "read", &["synod/api/metrics"]),
     ("series", "read", &["synod/api/series"]),
     ("push", "write", &["synod/api/series"]),
     ("znodes", "read", &["synod/zookeeper/", "--prefix"]),
+    ("services", "read", &["synod/service/", "--prefix"]),
     ("jobs", "readwrite", &["synod/job/", "--prefix"]),
 ];
 
@@ -33,6 +34,8 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/synod/job/verify?task=a.0.1", ""),
     ("GET", "/synod/objects/key", "*"),
     ("GET", "/synod/secrets", "*"),
+    ("POST", "/synod/action/save-panel?name=a", "*"),
+    ("GET", "/synod/consul", "services"),
     ("GET", "/synod/zookeeper", "znodes"),
     ("GET", "/metrics", "metrics"),
     ("GET", "/synod/objects", "metrics"),
@@ -47,6 +50,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/synod/node/events?name=a", "metrics"),
     ("GET", "/federate?match%5B%5D=up", "series"),
     ("GET", "/graph", "series"),
+    ("GET", "/synod/usage?service=a", "series"),
     ("GET", "/api/v1/query?query=up", "series"),
     ("POST", "/api/v1/query?query=up", "series"),
     ("GET", "/api/v1/query_range?query=up&start=1&end=2&step=1", "series"),
@@ -71,19 +75,33 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/api/v1/status/runtimeinfo", "series"),
     ("GET", "/api/v1/status/flags", "series"),
     ("GET", "/api/v1/status/tsdb", "series"),
+    ("GET", "/api/v1/traces?service=a", "series"),
+    ("POST", "/v1/traces", "push"),
+    ("POST", "/api/v1/otlp/v1/traces", "push"),
+    ("POST", "/synod/series/traces", "push"),
     ("POST", "/api/v1/write", "push"),
     ("POST", "/api/v1/otlp/v1/metrics", "push"),
     ("PUT", "/metrics/job/a", "push"),
     ("DELETE", "/metrics/job/a", "push"),
     ("GET", "/synod/job/output?task=a.0.1", "jobs"),
     ("GET", "/synod/job/ticket?task=a.0.1", "jobs"),
+    ("POST", "/synod/v1/job/ping", "*"),
     ("GET", "/synod/job/relay-secret", "jobs"),
     ("GET", "/synod/jobs", "jobs"),
     ("GET", "/synod/job/logs?job=a", "jobs"),
     ("POST", "/synod/series/requests", "jobs"),
     ("POST", "/synod/series/tasks", "jobs"),
+    ("POST", "/synod/series/logs", "jobs"),
+    ("GET", "/synod/job/archive?job=a", "jobs"),
+    ("POST", "/synod/job/archive?job=a", "jobs"),
+    // These refuse a request without a command, before they look at a right or a ticket.
+    ("POST", "/synod/job/exec-ticket", "*"),
+    ("POST", "/synod/job/exec", ""),
+    ("GET", "/synod/job/exec-verify", ""),
     ("POST", "/synod/action/stop?name=a", "jobs"),
     ("POST", "/synod/action/restart?name=a", "jobs"),
+    ("POST", "/synod/action/scale?name=a", "jobs"),
+    ("POST", "/synod/action/revert?name=a", "jobs"),
     ("POST", "/synod/action/drain?name=a", "jobs"),
     ("POST", "/synod/action/undrain?name=a", "jobs"),
     ("POST", "/synod/action/lead?name=a", "root"),
@@ -95,6 +113,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("PUT", "/api/v1/admin/wipe", "root"),
     ("GET", "/synod/backup", "root"),
     ("GET", "/synod/log", "root"),
+    ("GET", "/synod/writes", "root"),
     ("GET", "/synod/node/log?name=a", "root"),
     ("GET", "/unheard", "root"),
 ];

@@ -51,6 +51,13 @@ fn pack(upload: &Upload) -> Outcome<Archive> {
     packed.map_err(|e| e.to_string())
 }
 
+async fn check_route(client: &Client, service: &Service, route: &str) -> Outcome {
+    if service.wants_certificates {
+        synod_proxy::certificate_key(route)?;
+    }
+    routes::check_route(client, route, &service.job.name).await.map(drop)
+}
+
 impl Pending {
     /// Compares the local files with the cluster, and completes the jobs. It changes nothing in the
     /// cluster. What cannot be deployed is added to the project's refusals.
@@ -71,8 +78,7 @@ impl Pending {
                 }
             }
             for route in &service.routes {
-                let check = routes::check_route(client, route, &service.job.name, service.wants_certificates);
-                if let Err(why) = with_timeout(connect, async { Ok::<_, JobError>(check.await) }).await? {
+                if let Err(why) = check_route(client, service, route).await {
                     project.findings.refuse(&format!("{at}.x-synod.hosts"), why);
                 }
             }
@@ -122,7 +128,7 @@ impl Pending {
             let bytes = self.archives.values().map(|archive| archive.content.size).sum();
             note(&format!("uploading {} of mounted files", format_bytes(bytes)));
             for archive in self.archives.values() {
-                registry.upload_content(archive).await?;
+                registry.upload_content(&project.name, archive).await?;
             }
         }
         if !self.secrets.is_empty() {
@@ -132,7 +138,7 @@ impl Pending {
             for route in &service.routes {
                 routes::claim_route(client, route, &service.job.name).await?;
                 if service.wants_certificates {
-                    routes::request_certificate(client, route).await?;
+                    routes::certificates::request(client, route).await?;
                 }
             }
         }
