@@ -33,7 +33,10 @@ pub(crate) fn mount(
     options.finish(&["propagation"], findings);
     let (at, source, path) = (entry.path.clone(), bind.source.clone(), bind.target.clone());
     let is_relative = entry.take(RELATIVE).is_some();
-    if !is_relative && !Path::new(&source).starts_with(input.directory) && !PORTABLE.contains(&&*source) {
+    if !is_relative
+        && !Path::new(&source).starts_with(input.directory)
+        && !PORTABLE.contains(&&*source)
+    {
         let message = format!(
             "{source}: the files of a node cannot be mounted; use a named volume, or a path \
              relative to the Compose file"
@@ -45,7 +48,9 @@ pub(crate) fn mount(
             return findings.refuse(&at, format!("{source} does not exist or is empty"));
         }
         (PathKind::Empty, false) => MountSource::Volume(VolumeSeed::Empty),
-        (PathKind::Directory, false) => MountSource::Volume(VolumeSeed::Content(Content::default())),
+        (PathKind::Directory, false) => {
+            MountSource::Volume(VolumeSeed::Content(Content::default()))
+        }
         (PathKind::File, false) => {
             // A copy that could be written would lose its changes at each restart.
             findings.ignore(&at, format!("{path} is read-only, because it is a single file"));
@@ -56,7 +61,11 @@ pub(crate) fn mount(
     };
     let mount = Mount { path: path.clone(), read_only: bind.read_only, source: content };
     if mount.content().is_some() {
-        service.uploads.push(Upload { path: path.clone(), source: Source::File(source), access: None });
+        service.uploads.push(Upload {
+            path: path.clone(),
+            source: Source::File(source),
+            access: None,
+        });
     }
     if !bind.read_only {
         service.job.volumes.push(anonymous(&service.job.name, &path));
@@ -69,11 +78,15 @@ pub(crate) fn mount(
 pub(crate) fn settle(services: &mut [Service], findings: &mut Findings) {
     let lasting = services.iter().filter(|service| service.job.is_service);
     let users: Vec<(String, String)> = lasting
-        .flat_map(|service| service.binds.iter().map(|bind| (service.name.clone(), bind.source.clone())))
+        .flat_map(|service| {
+            service.binds.iter().map(|bind| (service.name.clone(), bind.source.clone()))
+        })
         .collect();
     for service in services {
         let at = format!("{}.volumes", service.path());
-        for Bind { source, target, .. } in service.binds.clone().iter().filter(|bind| !bind.read_only) {
+        for Bind { source, target, .. } in
+            service.binds.clone().iter().filter(|bind| !bind.read_only)
+        {
             let other = users.iter().find(|(name, path)| *name != service.name && path == source);
             if !service.job.is_service {
                 if copy_instead_of_volume(service, target) {

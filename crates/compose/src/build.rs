@@ -31,7 +31,8 @@ pub(crate) fn read(
 ) -> Option<Build> {
     let mut build = Section::new(service.path_of("build"), service.take("build")?, findings);
     let context = build.parse("context", findings, scalar).unwrap_or_else(|| directory.into());
-    let dockerfile = build.parse("dockerfile", findings, scalar).filter(|name| name != "Dockerfile");
+    let dockerfile =
+        build.parse("dockerfile", findings, scalar).filter(|name| name != "Dockerfile");
     let is_complete = |path: &str| path.starts_with('/') || is_remote(&context);
     let dockerfile =
         dockerfile.map(|path| if is_complete(&path) { path } else { format!("{context}/{path}") });

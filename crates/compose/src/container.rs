@@ -30,7 +30,9 @@ pub(crate) fn options(service: &mut Section, findings: &mut Findings) -> Contain
         }
     }
     let sysctls = service.parse("sysctls", findings, assignments).unwrap_or_default();
-    options.sysctls.extend(sysctls.into_iter().map(|(name, value)| (name, value.unwrap_or_default())));
+    options
+        .sysctls
+        .extend(sysctls.into_iter().map(|(name, value)| (name, value.unwrap_or_default())));
     let path = service.path_of("security_opt");
     for option in service.strings("security_opt", findings) {
         match option.split_once([':', '=']).unwrap_or((&option, "true")) {
@@ -51,7 +53,8 @@ fn tmpfs(entry: &str) -> Mount {
 }
 
 fn capabilities(service: &mut Section, key: &str, findings: &mut Findings) -> Vec<String> {
-    let name = |text: String| format!("CAP_{}", text.to_ascii_uppercase().trim_start_matches("CAP_"));
+    let name =
+        |text: String| format!("CAP_{}", text.to_ascii_uppercase().trim_start_matches("CAP_"));
     service.strings(key, findings).into_iter().map(name).collect()
 }
 
@@ -61,7 +64,8 @@ fn ulimits(value: &Value) -> Result<BTreeMap<String, Ulimit>, String> {
     };
     let mut all = BTreeMap::new();
     for (name, limit) in value.as_object().ok_or("expected a mapping")? {
-        let (soft, hard) = if limit.is_object() { (&limit["soft"], &limit["hard"]) } else { (limit, limit) };
+        let (soft, hard) =
+            if limit.is_object() { (&limit["soft"], &limit["hard"]) } else { (limit, limit) };
         all.insert(name.clone(), Ulimit { soft: number(soft)?, hard: number(hard)? });
     }
     Ok(all)

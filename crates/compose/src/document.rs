@@ -49,7 +49,8 @@ pub(crate) fn load(input: &Input<'_>, findings: &mut Findings) -> Option<Documen
     variables.insert(PROJECT_NAME.into(), name.clone());
 
     let mut loader = Loader { input, findings, unset, total: 0, files: 0 };
-    let root = loader.combine(layers, Origin { directory: input.directory, variables: &variables }, 0);
+    let root =
+        loader.combine(layers, Origin { directory: input.directory, variables: &variables }, 0);
     let Loader { findings, unset, total, .. } = loader;
     if total > TOTAL_BYTES_MAX {
         let message = format!("its values together are larger than {TOTAL_BYTES_MAX} bytes");
@@ -102,7 +103,8 @@ impl Loader<'_, '_> {
             self.prepare(&mut layer, origin);
             let mut own = self.apply_extends(&layer, origin.variables);
             let includes = own.as_object_mut().and_then(|own| own.remove("include"));
-            let mut includes = Section::new(String::new(), json!({ "include": includes }), self.findings);
+            let mut includes =
+                Section::new(String::new(), json!({ "include": includes }), self.findings);
             for entry in includes.list("include") {
                 let included = self.include(entry, origin, depth + 1);
                 if let Some(included) = self.findings.check("include", included) {

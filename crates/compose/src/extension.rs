@@ -29,7 +29,11 @@ pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut 
     }
     let port = section.parse("port", findings, |value| Ok(*port_range(&scalar(value)?)?.start()));
     let job = &service.job;
-    if port.is_some() || !service.routes.is_empty() || job.check_path.is_some() || job.scaling.is_some() {
+    if port.is_some()
+        || !service.routes.is_empty()
+        || job.check_path.is_some()
+        || job.scaling.is_some()
+    {
         put_served_port_first(service, port);
     }
     section.finish(&[], findings);
@@ -59,8 +63,11 @@ fn put_served_port_first(service: &mut Service, target: Option<u16>) {
     match ports.iter().position(fits) {
         Some(index) => ports[..=index].rotate_right(1),
         None => {
-            let private = ports.first().and_then(|port| isolation.published.get(&port.name)).copied();
-            isolation.published.extend(target.or(private).map(|target| (HTTP_PORT.to_owned(), target)));
+            let private =
+                ports.first().and_then(|port| isolation.published.get(&port.name)).copied();
+            isolation
+                .published
+                .extend(target.or(private).map(|target| (HTTP_PORT.to_owned(), target)));
             ports.insert(0, Port { name: HTTP_PORT.into(), number: None });
         }
     }

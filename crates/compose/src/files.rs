@@ -18,7 +18,9 @@ pub(crate) type Declared = BTreeMap<(&'static str, String), Section>;
 pub(crate) fn declared(root: &mut Section, findings: &mut Findings) -> Declared {
     let mut all = Declared::new();
     for kind in KINDS {
-        all.extend(root.named(kind, findings).into_iter().map(|(name, entry)| ((kind, name), entry)));
+        all.extend(
+            root.named(kind, findings).into_iter().map(|(name, entry)| ((kind, name), entry)),
+        );
     }
     all
 }
@@ -30,7 +32,12 @@ enum Origin {
     External(String),
 }
 
-fn origin(key: &str, mut declaration: Section, context: &Context<'_>, findings: &mut Findings) -> Option<Origin> {
+fn origin(
+    key: &str,
+    mut declaration: Section,
+    context: &Context<'_>,
+    findings: &mut Findings,
+) -> Option<Origin> {
     let external = declaration.take("external").filter(|value| boolean(value) != Ok(false));
     let mut text = |key: &str| declaration.parse(key, findings, scalar);
     let (name, file) = (text("name"), text("file"));
@@ -75,7 +82,10 @@ pub(crate) fn mount(
             };
             entry.finish(&[], findings);
             let Some(declaration) = context.files.get(&(kind, key.clone())).cloned() else {
-                findings.refuse(&section.path_of(kind), format!("{key} is not declared under `{kind}`"));
+                findings.refuse(
+                    &section.path_of(kind),
+                    format!("{key} is not declared under `{kind}`"),
+                );
                 continue;
             };
             let (name, local) = match origin(&key, declaration, context, findings) {
@@ -85,7 +95,11 @@ pub(crate) fn mount(
                     (format!("{}/secrets/{key}", context.application), Some(source))
                 }
                 Some(Origin::Local(source)) => {
-                    service.uploads.push(Upload { path: path.clone(), source, access: Some(access) });
+                    service.uploads.push(Upload {
+                        path: path.clone(),
+                        source,
+                        access: Some(access),
+                    });
                     let source = MountSource::Content(Content::default());
                     service.add_mount(Mount { path, read_only: true, source });
                     continue;

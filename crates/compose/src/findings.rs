@@ -153,9 +153,9 @@ impl Section {
             if harmless.contains(&key.as_str()) {
                 findings.ignore(&path, "not supported");
             } else {
-                findings.refuse(&path, "unknown or not supported, and it may affect data or exposure");
+                findings
+                    .refuse(&path, "unknown or not supported, and it may affect data or exposure");
             }
         }
     }
 }
-

@@ -26,7 +26,9 @@ fn merge(base: &mut Value, over: Value, path: &[&str]) {
         (base, over) if matches!(setting, ["command" | "entrypoint"] | ["healthcheck", "test"]) => {
             *base = over;
         }
-        (base, over) if matches!(setting, ["environment", _] | ["build", "args", _]) => *base = over,
+        (base, over) if matches!(setting, ["environment", _] | ["build", "args", _]) => {
+            *base = over
+        }
         (_, Value::Null) => {}
         (Value::Object(base), Value::Object(over)) => {
             for (key, value) in over {
@@ -62,7 +64,9 @@ fn identity(setting: &[&str], item: &Value) -> String {
     match setting {
         ["volumes"] => text("target"),
         ["env_file"] => text("path"),
-        [kind @ ("secrets" | "configs")] => file_target(kind, &text("source"), item["target"].as_str()),
+        [kind @ ("secrets" | "configs")] => {
+            file_target(kind, &text("source"), item["target"].as_str())
+        }
         ["ports"] => {
             let port = match scalar(item) {
                 Ok(short) => PortEntry::from_short(&short),
@@ -73,7 +77,13 @@ fn identity(setting: &[&str], item: &Value) -> String {
                     protocol: text("protocol"),
                 },
             };
-            format!("{} {} {} {}", port.host_ip, port.published, port.target, port.protocol == "udp")
+            format!(
+                "{} {} {} {}",
+                port.host_ip,
+                port.published,
+                port.target,
+                port.protocol == "udp"
+            )
         }
         _ => scalar(item).unwrap_or_else(|_| item.to_string()),
     }

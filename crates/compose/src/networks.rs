@@ -34,7 +34,8 @@ pub(crate) fn declared(
         let external = network.take("external").filter(|value| boolean(value) != Ok(false));
         // `docker compose config` spells out the default name, which does not make it shared.
         let name = network.parse("name", findings, scalar);
-        let name = name.filter(|name| external.is_some() || *name != format!("{application}_{key}"));
+        let name =
+            name.filter(|name| external.is_some() || *name != format!("{application}_{key}"));
         let legacy_name = external.map(|value| value["name"].as_str().unwrap_or(&key).to_owned());
         let is_internal = network.flag("internal", findings);
         network.finish(&["attachable", "driver_opts", "enable_ipv6", "ipam", "labels"], findings);
@@ -67,9 +68,14 @@ pub(crate) fn join(
         aliases.retain(|alias| !isolation.names.contains(alias));
         let shared_name = declared.get(&key).and_then(|network| network.shared_name.clone());
         let shared = shared_name.is_some();
-        isolation.networks.push(NetworkMembership { name: shared_name.unwrap_or(key), shared, aliases });
+        isolation.networks.push(NetworkMembership {
+            name: shared_name.unwrap_or(key),
+            shared,
+            aliases,
+        });
     }
-    let implicit = NetworkMembership { name: DEFAULT_NETWORK.into(), ..NetworkMembership::default() };
+    let implicit =
+        NetworkMembership { name: DEFAULT_NETWORK.into(), ..NetworkMembership::default() };
     if isolation.networks == [implicit] {
         isolation.networks.clear();
     }
@@ -91,7 +97,8 @@ pub(crate) fn join(
 pub(crate) fn add_link_aliases(services: &mut [Service]) {
     let links: Vec<_> = services.iter().flat_map(|service| service.link_aliases.clone()).collect();
     for (name, alias) in links {
-        let linked = services.iter_mut().find(|linked| linked.name == name && linked.job.is_service);
+        let linked =
+            services.iter_mut().find(|linked| linked.name == name && linked.job.is_service);
         if let Some(isolation) = linked.map(Service::isolation)
             && !isolation.names.contains(&alias)
         {
@@ -155,7 +162,8 @@ struct Published {
 
 fn add_port(service: &mut Service, port: Published) -> Result<(), String> {
     let Published { number, target, is_udp, address } = port;
-    let (ports, isolation) = (&mut service.job.extras.ports, service.job.isolation.get_or_insert_default());
+    let (ports, isolation) =
+        (&mut service.job.extras.ports, service.job.isolation.get_or_insert_default());
     // One port of the job serves both protocols.
     let same = ports.iter().find(|port| number.is_some() && port.number == number);
     let name = match same.map(|port| port.name.clone()) {
@@ -176,7 +184,9 @@ fn add_port(service: &mut Service, port: Published) -> Result<(), String> {
     isolation.addresses.extend(address.map(|address| (name.clone(), address)));
     let targets = if is_udp { &mut isolation.published_udp } else { &mut isolation.published };
     match targets.insert(name, target) {
-        Some(other) if other != target => Err(format!("one port leads to both {other} and {target}")),
+        Some(other) if other != target => {
+            Err(format!("one port leads to both {other} and {target}"))
+        }
         _ => Ok(()),
     }
 }

@@ -72,7 +72,9 @@ impl Project {
     pub fn carry_over(&mut self, view: &JobSnapshot) {
         for service in &mut self.services {
             service.keep_seeds(view);
-            if let (Some(scaling), Some(stored)) = (&service.job.scaling, view.jobs.get(&service.job.name)) {
+            if let (Some(scaling), Some(stored)) =
+                (&service.job.scaling, view.jobs.get(&service.job.name))
+            {
                 service.job.count = scaling.clamp_count(stored.record.job.count);
             }
         }

@@ -169,7 +169,9 @@ pub(crate) fn translate(
     isolation.health_check = health_check(section.section("healthcheck", findings), findings);
     isolation.container = container::options(&mut section, findings);
     let container_name = section.parse("container_name", findings, scalar);
-    for name in [name.to_owned()].into_iter().chain(container_name).chain(isolation.hostname.clone()) {
+    for name in
+        [name.to_owned()].into_iter().chain(container_name).chain(isolation.hostname.clone())
+    {
         if !isolation.names.contains(&name) {
             isolation.names.push(name);
         }
@@ -189,7 +191,12 @@ pub(crate) fn translate(
     service
 }
 
-fn image(service: &mut Service, section: &mut Section, context: &Context<'_>, findings: &mut Findings) {
+fn image(
+    service: &mut Service,
+    section: &mut Section,
+    context: &Context<'_>,
+    findings: &mut Findings,
+) {
     let image = section.parse("image", findings, scalar);
     let platform = section.parse("platform", findings, scalar);
     if let Some(platform) = &platform {
@@ -229,7 +236,11 @@ fn constraint(attribute: &str, equals: bool, value: &str) -> JobConstraint {
 }
 
 /// Reads a command, which is a list of words or a string to split.
-pub(crate) fn words(section: &mut Section, key: &str, findings: &mut Findings) -> Option<Vec<String>> {
+pub(crate) fn words(
+    section: &mut Section,
+    key: &str,
+    findings: &mut Findings,
+) -> Option<Vec<String>> {
     let (words, operator) = section.parse(key, findings, |value| match value {
         Value::Array(words) => Ok((scalars(words)?, None)),
         text => split_command(&scalar(text)?),
@@ -355,7 +366,11 @@ fn deployment(service: &mut Section, job: &mut Job, findings: &mut Findings) {
 /// Parses one of Docker Swarm's placement constraints. Returns `None` for one about `node.role`.
 fn parse_constraint(text: &str) -> Result<Option<JobConstraint>, String> {
     let split = |operator: &str| text.split_once(operator).map(|sides| (sides, operator == "=="));
-    let invalid = || format!("{text:?}: expected node.hostname, node.labels.NAME or node.platform.os or .arch, == or !=, and a value");
+    let invalid = || {
+        format!(
+            "{text:?}: expected node.hostname, node.labels.NAME or node.platform.os or .arch, == or !=, and a value"
+        )
+    };
     let ((name, value), equals) = split("==").or_else(|| split("!=")).ok_or_else(invalid)?;
     let value = value.trim();
     Ok(Some(match name.trim() {

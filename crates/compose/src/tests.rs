@@ -1,9 +1,11 @@
 //! Whole files, from their text to a plan.
 
-use crate::{Action, Finding, ImageSource, Input, PathKind, Project, Variables, active_jobs, orphans, plan};
+use crate::{
+    Action, Finding, ImageSource, Input, PathKind, Project, Variables, active_jobs, orphans, plan,
+};
 use std::collections::BTreeMap;
-use synod_oci::{Content, MountSource, VolumeSeed};
 use synod_jobs::{Job, JobRecord, JobSnapshot, Stored, VolumeMount};
+use synod_oci::{Content, MountSource, VolumeSeed};
 
 const SHOP: &str = r#"
 x-common: &common

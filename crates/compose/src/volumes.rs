@@ -67,7 +67,11 @@ pub(crate) fn mount(
                 service.job.volumes.push(volume);
                 if read_only || !copies {
                     let seed = if copies { VolumeSeed::Image } else { VolumeSeed::Empty };
-                    service.add_mount(Mount { path: target, read_only, source: MountSource::Volume(seed) });
+                    service.add_mount(Mount {
+                        path: target,
+                        read_only,
+                        source: MountSource::Volume(seed),
+                    });
                 }
             }
             "bind" => {
@@ -77,13 +81,17 @@ pub(crate) fn mount(
             "tmpfs" => {
                 let mut tmpfs = entry.section("tmpfs", findings);
                 let size = tmpfs.parse("size", findings, bytes).map(|size| format!("size={size}"));
-                let mode = tmpfs.parse("mode", findings, file_mode).map(|mode| format!("mode={mode:o}"));
+                let mode =
+                    tmpfs.parse("mode", findings, file_mode).map(|mode| format!("mode={mode:o}"));
                 tmpfs.finish(&[], findings);
-                let options = size.into_iter().chain(mode).chain(read_only.then(|| "ro".to_owned()));
+                let options =
+                    size.into_iter().chain(mode).chain(read_only.then(|| "ro".to_owned()));
                 let source = MountSource::Tmpfs(options.collect());
                 service.add_mount(Mount { path: target, read_only: false, source });
             }
-            _ => findings.refuse(&path, format!("{target}: expected the type volume, bind or tmpfs")),
+            _ => {
+                findings.refuse(&path, format!("{target}: expected the type volume, bind or tmpfs"))
+            }
         }
         entry.finish(&["consistency"], findings);
     }

@@ -84,8 +84,11 @@ impl<'de> Visitor<'de> for Tags {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Tags, A::Error> {
-        while let Some((key, Tagged(Tags(inner), tag))) = map.next_entry::<String, Tagged<Tags>>()? {
-            let own = tag.filter(|tag| tag == RESET || tag == OVERRIDE).map(|tag| (Vec::new(), tag));
+        while let Some((key, Tagged(Tags(inner), tag))) =
+            map.next_entry::<String, Tagged<Tags>>()?
+        {
+            let own =
+                tag.filter(|tag| tag == RESET || tag == OVERRIDE).map(|tag| (Vec::new(), tag));
             for (mut path, tag) in own.into_iter().chain(inner) {
                 path.insert(0, key.clone());
                 self.0.push((path, tag));

@@ -6,11 +6,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_base::NodeId;
+use synod_diagnose::{CERTIFICATES, CertificateRecord};
 use synod_diagnose::{
     CellSignals, ClientErrors, ClientPattern, EXPOSED_PROXIES, LeaderChange, LockWait, PeerView,
     Signals,
 };
-use synod_diagnose::{CERTIFICATES, CertificateRecord};
 use synod_http::{ClientError, ClientLoad};
 use synod_kv_runtime::{DialFailure, MemberHandle, TcpStats, tcp_stats};
 use synod_kv_services::deadlock;

@@ -42,7 +42,12 @@ impl CertificateRecord {
     /// Returns the record after an order has failed. The delay doubles, since CAs limit failures.
     pub fn failed(&self, error: String, now: i64) -> CertificateRecord {
         let retry_at = now + (RETRY_S << self.failures.min(16)).min(RETRY_S_MAX);
-        CertificateRecord { failures: self.failures.saturating_add(1), error, retry_at, ..self.clone() }
+        CertificateRecord {
+            failures: self.failures.saturating_add(1),
+            error,
+            retry_at,
+            ..self.clone()
+        }
     }
 
     /// Describes the certificate's validity, such as `expires in 60 days`.
@@ -86,10 +91,18 @@ mod tests {
 
     #[test]
     fn renewal_is_due_after_two_thirds_and_backs_off() {
-        let issued = CertificateRecord { generation: 1, not_after: 90 * DAY_S, ..CertificateRecord::default() };
+        let issued = CertificateRecord {
+            generation: 1,
+            not_after: 90 * DAY_S,
+            ..CertificateRecord::default()
+        };
         let due = issued.due_at();
         assert_eq!((due, issued.problem(due)), (60 * DAY_S, None));
-        assert!(issued.report("a", due + DAY_S).is_some_and(|text| text.contains("29 days, and no balancer")));
+        assert!(
+            issued
+                .report("a", due + DAY_S)
+                .is_some_and(|text| text.contains("29 days, and no balancer"))
+        );
         let fail = |record: CertificateRecord, _: u32| record.failed("refused".into(), due);
         let delay = |times: u32| (0..times).fold(issued.clone(), fail).due_at() - due;
         assert_eq!([1, 2, 3, 100].map(delay), [60, 120, 240, RETRY_S_MAX]);

@@ -10,6 +10,7 @@
 mod addresses;
 mod cause;
 mod cells;
+mod certificates;
 mod client_errors;
 mod correlation;
 mod diagnosis;
@@ -22,7 +23,6 @@ mod load;
 mod lost_state;
 mod machine;
 mod proxies;
-mod certificates;
 mod recurrence;
 mod remediation;
 mod restarts;
@@ -36,13 +36,13 @@ mod workers;
 mod zookeeper;
 
 pub use cause::{Cause, ReportedCause};
+pub use certificates::{CERTIFICATES, CertificateRecord};
 pub use diagnosis::{
     Certainty, Diagnosis, GRACEFUL_STOP, Incident, Warning, analyze, analyze_with,
 };
 pub use exhaustion::NO_INODES;
 pub use health_checks::{CheckHistory, CheckResult, HealthTransition};
 pub use history::{IncidentHistory, IncidentRecord, trim_history};
-pub use certificates::{CERTIFICATES, CertificateRecord};
 pub use proxies::EXPOSED_PROXIES;
 pub use recurrence::{
     Fingerprint, INCIDENT_NOTES, IncidentMemory, KnownIncident, NOTE_BYTES_MAX, NOTES_MAX,

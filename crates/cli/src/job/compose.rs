@@ -123,7 +123,11 @@ fn print_config(project: &Project) -> Outcome {
         };
     }
     println!("{config:#}");
-    if project.findings.refused.is_empty() { Ok(()) } else { Err("some settings are refused".into()) }
+    if project.findings.refused.is_empty() {
+        Ok(())
+    } else {
+        Err("some settings are refused".into())
+    }
 }
 
 fn refuse_unplaceable(project: &mut Project, view: &JobSnapshot) {

@@ -47,29 +47,15 @@ pub(crate) fn applications(
     let mut all = Applications::new();
     for job in jobs.iter().filter(|job| job.is_service) {
         let Some(isolation) = &job.isolation else { continue };
-<<<<<<< HEAD
-        let healthy: Vec<Endpoint> =
-            instances(&job.name).into_iter().filter_map(|one| endpoint(one, secret)).collect();
+        let healthy: Vec<Endpoint> = instances(&job.name)
+            .into_iter()
+            .filter_map(|one| endpoint(&job.name, one, secret))
+            .collect();
         for (network, aliases) in isolation.network_ids() {
             let services = all.entry(network).or_default();
             for name in isolation.names.iter().chain(aliases) {
                 services.entry(name.clone()).or_default().extend_from_slice(&healthy);
             }
-||||||| b87a6fab
-        let healthy: Vec<Endpoint> =
-            instances(&job.name).into_iter().filter_map(|one| endpoint(one, secret)).collect();
-        let services = all.entry(isolation.application.clone()).or_default();
-        for name in &isolation.names {
-            services.entry(name.clone()).or_default().extend_from_slice(&healthy);
-=======
-        let healthy: Vec<Endpoint> = instances(&job.name)
-            .into_iter()
-            .filter_map(|one| endpoint(&job.name, one, secret))
-            .collect();
-        let services = all.entry(isolation.application.clone()).or_default();
-        for name in &isolation.names {
-            services.entry(name.clone()).or_default().extend_from_slice(&healthy);
->>>>>>> work
         }
     }
     all
@@ -153,27 +139,14 @@ mod tests {
         });
         let key = NetworkSpec::derive_key("secret", "id");
         assert_ne!(key, NetworkSpec::derive_key("other", "id"));
-<<<<<<< HEAD
-        let healthy = Endpoint { address: "[::1]:3".into(), key };
-        assert_eq!(all["shop/default"], Services::from([("db".into(), vec![healthy])]));
-        assert_eq!(
-            all["blog/default"],
-            Services::from([("db".into(), vec![]), ("web".into(), vec![])])
-        );
-||||||| b87a6fab
-        let healthy = Endpoint { address: "[::1]:3".into(), key };
-        assert_eq!(all["shop"], Services::from([("db".into(), vec![healthy])]));
-        assert_eq!(all["blog"], Services::from([("db".into(), vec![]), ("web".into(), vec![])]));
-=======
         let healthy = Endpoint {
             address: "[::1]:3".into(),
             key,
             service: "shop-db".into(),
             instance: "0@n1".into(),
         };
-        assert_eq!(all["shop"], Services::from([("db".into(), vec![healthy])]));
-        assert_eq!(all["blog"], Services::from([("db".into(), vec![]), ("web".into(), vec![])]));
->>>>>>> work
+        assert_eq!(all["shop/default"], Services::from([("db".into(), vec![healthy])]));
+        assert_eq!(all["blog/default"], Services::from([("db".into(), vec![]), ("web".into(), vec![])]));
         assert_eq!(all.len(), 2);
     }
 }

@@ -52,10 +52,18 @@ pub(super) async fn list(client: &Client, connect: &ConnectArgs) -> Outcome {
         let record: CertificateRecord = serde_json::from_slice(&value).unwrap_or_default();
         let problem = record.problem(now());
         if connect.is_json() {
-            let (not_after, next) = ((record.generation != 0).then_some(record.not_after), record.due_at());
-            println!("{}", json!({ "host": host, "not_after": not_after, "next_order": next, "problem": problem }));
+            let (not_after, next) =
+                ((record.generation != 0).then_some(record.not_after), record.due_at());
+            println!(
+                "{}",
+                json!({ "host": host, "not_after": not_after, "next_order": next, "problem": problem })
+            );
         } else {
-            rows.push([printable(&host), record.validity(now()), printable(&problem.unwrap_or_default())]);
+            rows.push([
+                printable(&host),
+                record.validity(now()),
+                printable(&problem.unwrap_or_default()),
+            ]);
         }
     }
     if !connect.is_json() {

@@ -17,7 +17,9 @@ const ENGINES: [&str; 2] = ["docker", "podman"];
 /// Returns the first engine that is in `PATH`.
 pub(super) fn find_engine() -> Option<&'static str> {
     let path = std::env::var_os("PATH")?;
-    ENGINES.into_iter().find(|name| std::env::split_paths(&path).any(|dir| dir.join(name).is_file()))
+    ENGINES
+        .into_iter()
+        .find(|name| std::env::split_paths(&path).any(|dir| dir.join(name).is_file()))
 }
 
 /// A private temporary directory, which is removed when this is dropped.
@@ -84,7 +86,8 @@ pub(super) async fn run(
     let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
     let tagged = if has_tag { name.to_owned() } else { format!("{name}:latest") };
     let mut command = Command::new(engine);
-    let mut child = command.args(["save", &tagged]).stdout(Stdio::piped()).spawn().map_err(failed)?;
+    let mut child =
+        command.args(["save", &tagged]).stdout(Stdio::piped()).spawn().map_err(failed)?;
     let mut saved = child.stdout.take().ok_or("the engine has no output")?;
     let progress = |size| note(&format!("{name}: uploading {}", format_bytes(size)));
     let pushed = registry.push_saved(name, &mut saved, &scratch.0, &progress).await;

@@ -89,7 +89,13 @@ impl Pending {
         Ok(pending)
     }
 
-    fn add_archive(&mut self, service: &mut Service, path: &str, archive: Archive, view: &JobSnapshot) {
+    fn add_archive(
+        &mut self,
+        service: &mut Service,
+        path: &str,
+        archive: Archive,
+        view: &JobSnapshot,
+    ) {
         let fingerprint = archive.content.fingerprint.clone();
         let content = self.archives.get(&fingerprint).unwrap_or(&archive).content.clone();
         if service.set_content(path, &content, view) {
@@ -98,10 +104,15 @@ impl Pending {
     }
 
     /// A secret that will be written keeps generation 0, so that the plan shows its users as changed.
-    async fn compare_secrets(&mut self, client: &Client, project: &mut Project) -> Result<(), JobError> {
+    async fn compare_secrets(
+        &mut self,
+        client: &Client,
+        project: &mut Project,
+    ) -> Result<(), JobError> {
         let session = client.open_session(SessionOptions::named(SESSION_NAME)).await?;
         for (name, source) in project.secrets.clone() {
-            let mut refuse = |why: String| project.findings.refuse("secrets", format!("{name}: {why}"));
+            let mut refuse =
+                |why: String| project.findings.refuse("secrets", format!("{name}: {why}"));
             match (session.files().get(&name).await, source.as_ref().map(read_small).transpose()) {
                 (Err(e), _) => refuse(e.to_string()),
                 (_, Err(why)) => refuse(why),
@@ -122,7 +133,12 @@ impl Pending {
     }
 
     /// Stores it all, and records the secrets' new generations in the jobs.
-    pub async fn store(self, connect: &ConnectArgs, client: &Client, project: &mut Project) -> Outcome {
+    pub async fn store(
+        self,
+        connect: &ConnectArgs,
+        client: &Client,
+        project: &mut Project,
+    ) -> Outcome {
         if !self.archives.is_empty() {
             let registry = Registry::discover(client, "").await?;
             let bytes = self.archives.values().map(|archive| archive.content.size).sum();
