@@ -41,7 +41,9 @@ mod traffic;
 mod tunnel;
 mod upstream;
 
-pub use acme::{AcmeSettings, LETS_ENCRYPT, certificate_file, certificate_key, maintain_certificates};
+pub use acme::{
+    AcmeSettings, LETS_ENCRYPT, certificate_file, certificate_key, maintain_certificates,
+};
 pub use catalog::Catalog;
 pub use dns::server::DnsServer;
 pub use http1::reserialize;

@@ -112,7 +112,12 @@ impl Proxy {
         Ok(proxy)
     }
 
-    async fn listen(address: &str, catalog: Arc<Catalog>, audience: Audience, by_name: Option<TlsAcceptor>) -> io::Result<Proxy> {
+    async fn listen(
+        address: &str,
+        catalog: Arc<Catalog>,
+        audience: Audience,
+        by_name: Option<TlsAcceptor>,
+    ) -> io::Result<Proxy> {
         let (listener, address) = bind(address).await?;
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX as usize));
         let stopping = watch::Sender::new(false);
@@ -125,7 +130,8 @@ impl Proxy {
                     _ = stop.changed() => None,
                 };
                 let Some((stream, from, permit)) = accepted else { return };
-                let serving = serve(stream, from, audience, by_name.clone(), services.clone(), stop.clone());
+                let serving =
+                    serve(stream, from, audience, by_name.clone(), services.clone(), stop.clone());
                 tokio::spawn(async move {
                     serving.await;
                     drop(permit);

@@ -181,7 +181,10 @@ fn settings(args: &ProxyArgs) -> Outcome<Settings> {
         proxy_protocol: args.proxy_protocol,
         record: !args.no_record,
         domain: args.dns_domain.clone(),
-        datacenters: args.datacenter.clone().map_or(Settings::default().datacenters, |own| vec![own]),
+        datacenters: args
+            .datacenter
+            .clone()
+            .map_or(Settings::default().datacenters, |own| vec![own]),
     })
 }
 
@@ -209,7 +212,8 @@ async fn serve(args: ProxyArgs) -> Outcome {
     let _pages = start_admin(args.pages.as_deref(), &catalog, registrar).await?;
     let proxy = Proxy::start(&args.listen, catalog.clone()).await.map_err(|e| e.to_string())?;
     let public = start_public(args.public_listen.as_deref(), &catalog).await?;
-    let acme = || AcmeSettings::new(args.acme_directory, args.acme_email, args.acme_cacert.as_deref());
+    let acme =
+        || AcmeSettings::new(args.acme_directory, args.acme_email, args.acme_cacert.as_deref());
     let acme = args.https_listen.is_some().then(acme).transpose()?;
     let https = start_https(args.https_listen.as_deref(), &catalog).await?;
     let exposed = exposed_address(proxy.address(), serves_all);
@@ -276,7 +280,11 @@ async fn start_https(wanted: Option<&str>, catalog: &Arc<Catalog>) -> Outcome<Op
     Ok(Some(https))
 }
 
-async fn keep_certificates(acme: Option<AcmeSettings>, catalog: &Catalog, client: &synod_client::Client) {
+async fn keep_certificates(
+    acme: Option<AcmeSettings>,
+    catalog: &Catalog,
+    client: &synod_client::Client,
+) {
     match acme {
         Some(settings) => maintain_certificates(catalog, client, &settings).await,
         None => std::future::pending().await,

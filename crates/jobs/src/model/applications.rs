@@ -146,7 +146,10 @@ mod tests {
             instance: "0@n1".into(),
         };
         assert_eq!(all["shop/default"], Services::from([("db".into(), vec![healthy])]));
-        assert_eq!(all["blog/default"], Services::from([("db".into(), vec![]), ("web".into(), vec![])]));
+        assert_eq!(
+            all["blog/default"],
+            Services::from([("db".into(), vec![]), ("web".into(), vec![])])
+        );
         assert_eq!(all.len(), 2);
     }
 }

@@ -47,8 +47,11 @@ pub fn certificate_key(route: &str) -> Result<String, String> {
         !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
     };
     let is_address = host.parse::<std::net::IpAddr>().is_ok();
-    if host.len() > HOST_MAX || !host.contains('.') || !host.split('.').all(is_label) || is_address {
-        return Err(format!("{host:?} cannot get a certificate: expected a name such as shop.example.com"));
+    if host.len() > HOST_MAX || !host.contains('.') || !host.split('.').all(is_label) || is_address
+    {
+        return Err(format!(
+            "{host:?} cannot get a certificate: expected a name such as shop.example.com"
+        ));
     }
     Ok(format!("{CERTIFICATES}{host}"))
 }
@@ -75,7 +78,8 @@ impl Loaded {
         let (_, leaf) = x509_parser::parse_x509_certificate(leaf)
             .map_err(|e| format!("invalid certificate: {e}"))?;
         let validity = leaf.validity();
-        let (not_before, not_after) = (validity.not_before.timestamp(), validity.not_after.timestamp());
+        let (not_before, not_after) =
+            (validity.not_before.timestamp(), validity.not_after.timestamp());
         let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| "there is no private key")?;
         let key = CertifiedKey::from_der(chain.clone(), key, &synod_tls::provider());
         Ok(Loaded { key: Arc::new(key.map_err(|e| e.to_string())?), not_before, not_after })

@@ -41,7 +41,9 @@ impl Http {
             .map_err(|e| e.to_string())?;
         let config = match ca_file {
             None => config.with_native_roots().map_err(|e| {
-                format!("cannot read the system's CA certificates: {e}; apt install ca-certificates")
+                format!(
+                    "cannot read the system's CA certificates: {e}; apt install ca-certificates"
+                )
             })?,
             Some(path) => {
                 let at = |e: &dyn std::fmt::Display| format!("{}: {e}", path.display());
@@ -63,7 +65,8 @@ impl Http {
         let request = request.map_err(|e| format!("the CA named an invalid URL: {e}"))?;
         let host = request.uri().host().unwrap_or_default().to_owned();
         let exchange = async {
-            let (head, body) = self.0.request(request).await.map_err(|e| root_cause(&e))?.into_parts();
+            let (head, body) =
+                self.0.request(request).await.map_err(|e| root_cause(&e))?.into_parts();
             let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
             Ok::<_, String>(Response::from_parts(head, body.map_err(|e| e.to_string())?.to_bytes()))
         };
@@ -140,7 +143,8 @@ impl Account {
         pkcs8: &[u8],
         email: Option<&str>,
     ) -> Result<Account, String> {
-        let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8, &SystemRandom::new());
+        let key =
+            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8, &SystemRandom::new());
         let key = key.map_err(|e| format!("the account's key is invalid: {e}"))?;
         let directory = json_of(&http.send(Request::get(directory_url), String::new()).await?);
         let url = text_of(&directory, "newAccount")
@@ -165,13 +169,17 @@ impl Account {
         let mut protected = json!({ "alg": "ES256", "nonce": nonce, "url": url });
         match &self.id {
             Some(id) => protected["kid"] = id.as_str().into(),
-            None => protected["jwk"] = serde_json::from_str(&self.jwk()).map_err(|e| e.to_string())?,
+            None => {
+                protected["jwk"] = serde_json::from_str(&self.jwk()).map_err(|e| e.to_string())?
+            }
         }
         let protected = encode(protected.to_string());
         let payload = payload.map(|payload| encode(payload.to_string())).unwrap_or_default();
-        let signature = self.key.sign(&SystemRandom::new(), format!("{protected}.{payload}").as_bytes());
+        let signature =
+            self.key.sign(&SystemRandom::new(), format!("{protected}.{payload}").as_bytes());
         let signature = encode(signature.map_err(|_| "cannot sign a request")?);
-        Ok(json!({ "protected": protected, "payload": payload, "signature": signature }).to_string())
+        Ok(json!({ "protected": protected, "payload": payload, "signature": signature })
+            .to_string())
     }
 
     async fn post(&mut self, url: &str, payload: Option<Value>) -> Result<Response<Bytes>, String> {
@@ -183,7 +191,8 @@ impl Account {
             }
             let nonce = self.nonce.take().ok_or("the CA issued no nonce")?;
             let request = Request::post(url).header(CONTENT_TYPE, "application/jose+json");
-            let response = self.http.send(request, self.sign(url, &nonce, payload.as_ref())?).await?;
+            let response =
+                self.http.send(request, self.sign(url, &nonce, payload.as_ref())?).await?;
             self.nonce = header(&response, "replay-nonce");
             if response.status().is_success() {
                 return Ok(response);
@@ -216,7 +225,8 @@ impl Account {
         let url = text_of(&self.directory, "newOrder")?;
         let response = self.post(&url, Some(payload)).await?;
         let created = json_of(&response);
-        let authorization = created["authorizations"][0].as_str().ok_or("the order has no authorization")?;
+        let authorization =
+            created["authorizations"][0].as_str().ok_or("the order has no authorization")?;
         let order = Order {
             host: host.to_owned(),
             url: header(&response, LOCATION.as_str()).ok_or("the CA named no order")?,

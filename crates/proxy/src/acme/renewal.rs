@@ -42,7 +42,11 @@ pub struct AcmeSettings {
 impl AcmeSettings {
     /// `ca_file` has the certificates that the directory's server is verified with, by default the
     /// system's. Nothing is contacted until a host needs a certificate.
-    pub fn new(directory: String, email: Option<String>, ca_file: Option<&Path>) -> Result<AcmeSettings, String> {
+    pub fn new(
+        directory: String,
+        email: Option<String>,
+        ca_file: Option<&Path>,
+    ) -> Result<AcmeSettings, String> {
         if !directory.starts_with("https://") {
             return Err(format!("the ACME directory {directory:?} must begin with https://"));
         }
@@ -107,15 +111,21 @@ async fn follow(store: &Certificates, client: &Client, sender: &watch::Sender<En
 
 fn apply(store: &Certificates, entries: &Entries) {
     let records = below(entries, CERTIFICATES).into_iter();
-    let records: BTreeMap<_, _> = records.map(|(host, entry)| (host.to_owned(), decode(entry))).collect();
+    let records: BTreeMap<_, _> =
+        records.map(|(host, entry)| (host.to_owned(), decode(entry))).collect();
     let challenges = below(entries, CHALLENGES).into_iter();
     let mut state = store.write();
-    state.challenges = challenges.map(|(token, entry)| (token.to_owned(), entry.value.clone())).collect();
+    state.challenges =
+        challenges.map(|(token, entry)| (token.to_owned(), entry.value.clone())).collect();
     state.loaded.retain(|host, _| records.contains_key(host));
     state.records = records;
 }
 
-async fn load_forever(store: &Certificates, client: &Client, mut entries: watch::Receiver<Entries>) {
+async fn load_forever(
+    store: &Certificates,
+    client: &Client,
+    mut entries: watch::Receiver<Entries>,
+) {
     loop {
         let current = entries.borrow_and_update().clone();
         let mut is_complete = true;
@@ -138,15 +148,27 @@ async fn load_forever(store: &Certificates, client: &Client, mut entries: watch:
     }
 }
 
-async fn load(store: &Certificates, client: &Client, host: &str, entry: &Entry) -> Result<(), String> {
+async fn load(
+    store: &Certificates,
+    client: &Client,
+    host: &str,
+    entry: &Entry,
+) -> Result<(), String> {
     let session = open_session(client).await.map_err(|e| e.to_string())?;
     let file = session.files().get(&certificate_file(host)).await;
     let _ = session.close().await;
     let Some(file) = file.map_err(|e| e.to_string())? else {
         // Somebody has deleted the file, so order a new certificate.
         let unchanged = Condition::Modified(format!("{CERTIFICATES}{host}"), entry.modified);
-        let reset = put_record(host, &CertificateRecord { retry_at: now(), ..CertificateRecord::default() });
-        return client.write_if(vec![unchanged], vec![reset], None).await.map(drop).map_err(|e| e.to_string());
+        let reset = put_record(
+            host,
+            &CertificateRecord { retry_at: now(), ..CertificateRecord::default() },
+        );
+        return client
+            .write_if(vec![unchanged], vec![reset], None)
+            .await
+            .map(drop)
+            .map_err(|e| e.to_string());
     };
     let loaded = (decode(entry).generation, Loaded::parse(&file.contents)?);
     let mut state = store.write();
@@ -156,7 +178,11 @@ async fn load(store: &Certificates, client: &Client, host: &str, entry: &Entry) 
     Ok(())
 }
 
-async fn order_forever(client: &Client, settings: &AcmeSettings, entries: watch::Receiver<Entries>) {
+async fn order_forever(
+    client: &Client,
+    settings: &AcmeSettings,
+    entries: watch::Receiver<Entries>,
+) {
     loop {
         sleep(CHECK_INTERVAL).await;
         let current = entries.borrow().clone();
@@ -174,7 +200,12 @@ async fn order_forever(client: &Client, settings: &AcmeSettings, entries: watch:
 }
 
 /// Orders a certificate and records the outcome, unless another balancer was first.
-async fn try_order(client: &Client, settings: &AcmeSettings, host: &str, entry: &Entry) -> Result<(), Error> {
+async fn try_order(
+    client: &Client,
+    settings: &AcmeSettings,
+    host: &str,
+    entry: &Entry,
+) -> Result<(), Error> {
     let (record_key, order_key) = (format!("{CERTIFICATES}{host}"), format!("{ORDERS}{host}"));
     let session = open_session(client).await?;
     let is_first = vec![
@@ -187,12 +218,15 @@ async fn try_order(client: &Client, settings: &AcmeSettings, host: &str, entry: 
         let outcome = timeout(ORDER_TIMEOUT, order(client, &session, settings, host)).await;
         let outcome = outcome.unwrap_or_else(|_| Err("the CA did not complete it in time".into()));
         let record = outcome.unwrap_or_else(|error| {
-            let error: String = error.replace(char::is_control, " ").chars().take(ERROR_MAX).collect();
+            let error: String =
+                error.replace(char::is_control, " ").chars().take(ERROR_MAX).collect();
             tracing::warn!(target: "synod::proxy", host, error, "cannot obtain a certificate");
             decode(entry).failed(error, now())
         });
-        let is_current =
-            vec![Condition::Created(record_key, entry.created), Condition::Created(order_key, claimed)];
+        let is_current = vec![
+            Condition::Created(record_key, entry.created),
+            Condition::Created(order_key, claimed),
+        ];
         client.write_if(is_current, vec![put_record(host, &record)], None).await?;
     }
     session.close().await
@@ -221,17 +255,23 @@ async fn order(
     let (placed, challenge) = account.order(host).await?;
     if let Some(challenge) = challenge {
         let key = format!("{CHALLENGES}{}", challenge.token);
-        client.put(&key, challenge.answer.clone(), session.id()).await.map_err(|e| e.to_string())?;
+        client
+            .put(&key, challenge.answer.clone(), session.id())
+            .await
+            .map_err(|e| e.to_string())?;
         sleep(PROPAGATION_DELAY).await;
         account.validate(&placed, &challenge).await?;
     }
     let pem = account.finalize(&placed).await?;
     let Loaded { not_before, not_after, .. } = Loaded::parse(pem.as_bytes())?;
     let generation = store_file(session, host, pem).await?;
-    let record = CertificateRecord { generation, not_before, not_after, ..CertificateRecord::default() };
+    let record =
+        CertificateRecord { generation, not_before, not_after, ..CertificateRecord::default() };
     if record.due_at() <= now() {
         // Without a delay, this would order certificates until the CA's limit is reached.
-        return Ok(record.failed("the new certificate is already due; check the clock".into(), now()));
+        return Ok(
+            record.failed("the new certificate is already due; check the clock".into(), now())
+        );
     }
     Ok(record)
 }
