@@ -1,0 +1,4 @@
+services:
+  cache:
+    image: ${CACHE}
+    volumes: ["./cache.conf:/etc/cache.conf:ro"]
