@@ -56,10 +56,10 @@ const DASHBOARDS: &[Dashboard] = &[
                 &[("max by (node) (etcd_server_is_leader{ALL})", "{{node}}")],
             ),
             panel(
-                "Running since",
-                "dateTimeFromNow",
+                "Uptime",
+                "s",
                 6,
-                &[("1000 * max by (node) (process_start_time_seconds{ALL})", "{{node}}")],
+                &[("time() - max by (node) (process_start_time_seconds{ALL})", "{{node}}")],
             ),
             panel(
                 "Calls",

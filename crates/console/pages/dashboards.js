@@ -114,7 +114,7 @@ async function one_dashboard(route) {
   const panels = rows.flatMap((row) => row.panels);
   const unsupported = panels.filter(({ problem }) => problem).map((panel) => make("li", `${panel.title || "Untitled"}: ${panel.problem}`));
   const summary = make("summary", warn(`${unsupported.length} of ${plural(panels.length, "panel")} cannot be drawn`));
-  const open_all = rows.some(({ collapsed }) => collapsed) ? make_with("button", { type: "button", "data-param": "rows", value: "all" }, "Open all rows") : "";
+  const open_all = route.params.get("rows") !== "all" && rows.some(({ collapsed }) => collapsed) ? make_with("button", { type: "button", "data-param": "rows", value: "all" }, "Open all rows") : "";
   return [
     title(text(json.title) || name, "", open_all),
     controls.length ? make("div.variables", ...controls) : "",

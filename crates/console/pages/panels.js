@@ -129,7 +129,8 @@ function percent_of(field, value, highest) {
 /** @param {[number, number][]} points */
 function sparkline(points) {
   const [min = 0, max = 0] = [reduce(points, "min"), reduce(points, "max")];
-  const corners = points.map(([, value], i) => `${i},${max > min ? (19 - (18 * (value - min)) / (max - min)).toFixed(1) : 10}`);
+  if (min === max) return "";
+  const corners = points.map(([, value], i) => `${i},${(19 - (18 * (value - min)) / (max - min)).toFixed(1)}`);
   return svg("svg", { class: "sparkline", viewBox: `0 0 ${points.length - 1} 20`, preserveAspectRatio: "none", "aria-hidden": "true" }, svg("polyline", { points: corners.join(" ") }));
 }
 
@@ -177,6 +178,8 @@ function bar_gauge(panel, data) {
 
 /** @type {Record<string, (panel: Panel, data: Data) => Node[]>} */
 const DRAW = { timeseries: time_series, stat, gauge, bargauge: bar_gauge, table: table_panel };
+/** What was drawn from each result, since the page is rendered again whenever another one arrives. @type {WeakMap<Data, {options: object, nodes: Node[]}>} */
+const drawings = new WeakMap();
 
 /**
  * Returns a panel's state and contents.
@@ -195,7 +198,11 @@ function contents(panel, scope, route) {
   if (!value) return why ? ["failed", [make("p", bad(why))]] : ["loading", [quiet("…")]];
   if (!value.results.length) return ["empty", [quiet(objects(panel.field.mappings).length || panel.field.noValue ? display(panel.field, undefined) : "No data")]];
   try {
-    return ["drawn", DRAW[panel.kind]?.(panel, value) ?? []];
+    const known = drawings.get(value);
+    // Copies of a repeated panel are new objects, but share their options.
+    const nodes = known && known.options === panel.options ? known.nodes : (DRAW[panel.kind]?.(panel, value) ?? []);
+    drawings.set(value, { options: panel.options, nodes });
+    return ["drawn", nodes.map((node) => node.cloneNode(true))];
   } catch (error) {
     return ["failed", [make("p", warn(`Cannot be drawn: ${error_message(error)}.`))]];
   }
