@@ -20,6 +20,7 @@ start() {
     --listen-peer-urls "https://127.0.0.1:${port[$1 + 3]}" 2>>"n$1.log" &
   pid[$1]=$!
 }
+started() { admin job logs steady | grep 'started as'; }
 certify() { rm -rf issued; mkdir issued; (cd issued; "$synod" certificate root --hosts 127.0.0.1 --cluster-file "../$1"); mv issued/* .; }
 
 "$synod" cluster-file old.pem; "$synod" cluster-file 3.pem
@@ -32,8 +33,8 @@ SYNOD_CACERT=ca.pem SYNOD_CERT=root.pem SYNOD_KEY=root.key \
   "$synod" worker --name w --data-dir w --listen "127.0.0.1:${port[6]}" 2>w.log &
 pid[3]=$!
 eventually admin deploy steady --no-port --command sh -c 'echo "started as $$"; exec sleep 600'
-eventually admin job logs steady
-before=$(grep 'started as' last)
+eventually started
+before=$(cat last)
 
 for round in 1 2 3; do
   cp $round.pem admin.pem
@@ -45,7 +46,7 @@ for round in 1 2 3; do
   certify $round.pem
 done
 
-eventually admin job logs steady
-after=$(grep 'started as' last)
+eventually started
+after=$(cat last)
 admin job stop steady
 [ "$before" = "$after" ] || { echo "the service was restarted: $before, $after"; cat w.log; exit 1; }

@@ -204,8 +204,9 @@ def jobs() -> None:
 def console() -> None:
     with Processes("--jobs", "--log-level=debug") as held:
         small = ["--count=13", "--cores=0.05", "--memory=16M"]
-        chatty = ["--command", "sh", "-c", "yes | head -c 1500000"]
-        wait_for(lambda: synod("job", "run", "--name=chatty", *small, *chatty))
+        chatty = ["--command", "sh", "-c", "printf %1500000s"]
+        synod("job", "run", "--detach", "--name=chatty", *small, *chatty)
+        wait_for(lambda: synod("job", "status", "chatty").split()[1] == "done")
         tails = json.loads(call(CLIENT, "GET", "/synod/job/logs?job=chatty"))
         expect("output in the console", [len(one["stdout"]) <= 4096 for one in tails], [True] * 12)
         run = min(glob.glob(f"{held.dir}/data/jobs/**/chatty.0.*", recursive=True), key=len)
