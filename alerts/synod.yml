@@ -522,6 +522,28 @@ groups:
           description: >-
             Others keep the copies meanwhile, as long as there are enough of them. Enlarge the disk, or
             delete objects; their space is free an hour later.
+  - name: synod-backup
+    interval: 1m
+    rules:
+      - alert: SynodBackupTooOld
+        expr: >-
+          max by (cluster) (time() - synod_backup_last_success_timestamp_seconds)
+          > min by (cluster) (synod_backup_max_age_seconds)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The last good backup is {{ $value | humanizeDuration }} old'
+          description: >-
+            Run synod backup create, which says what is wrong, and check what is meant to run it. The
+            setting backup-max-age-s is the limit.
+      - alert: SynodBackupFails
+        expr: max by (cluster, step) (synod_backup_step_failed) > 0
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The scheduled synod backup {{ $labels.step }} fails'
+          description: >-
+            synod doctor names the node that ran it, and that node's log has the reason.
   - name: synod-zookeeper
     interval: 1m
     rules:

@@ -473,6 +473,29 @@ tests:
           - {labels: '{alertname="SynodZooKeeperRefuses", node="a"}', value: 1}
           - {labels: '{alertname="SynodZooKeeperSessionsLost", node="b"}', value: 1}
 
+  - name: one cluster's backups fail until the last good one is too old, and another's succeed
+    interval: 1m
+    input_series:
+      - series: 'synod_backup_last_success_timestamp_seconds{job="synod-etcd",cluster="c",node="a"}'
+        values: '0x40'
+      - series: 'synod_backup_max_age_seconds{job="synod-etcd",cluster="c",node="a"}'
+        values: '1200x40'
+      - series: 'synod_backup_step_failed{job="synod-etcd",cluster="c",node="a",step="create"}'
+        values: '1x40'
+      - series: 'synod_backup_last_success_timestamp_seconds{job="synod-etcd",cluster="d",node="b"}'
+        values: '0+60x40'
+      - series: 'synod_backup_max_age_seconds{job="synod-etcd",cluster="d",node="b"}'
+        values: '1200x40'
+      - series: 'synod_backup_step_failed{job="synod-etcd",cluster="d",node="b",step="create"}'
+        values: '1x10 0x30'
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname=~"SynodBackup.*",alertstate="firing"}', eval_time: 19m}
+      - expr: 'count by (alertname, cluster) (ALERTS{alertname=~"SynodBackup.*",alertstate="firing"})'
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="SynodBackupTooOld", cluster="c"}', value: 1}
+          - {labels: '{alertname="SynodBackupFails", cluster="c"}', value: 1}
+
   - name: monitoring gets no more samples
     interval: 15s
     input_series:

@@ -95,6 +95,14 @@ impl Checker<'_> {
             self.check_cell(cell)?;
         }
         self.check_objects(manifest)?;
+        let repository = self.repository;
+        for (_, dump) in manifest.dumps() {
+            if self.collect(dump.verify(repository))?.is_none() {
+                for chunk in dump.read(repository) {
+                    self.collect(chunk)?;
+                }
+            }
+        }
         Ok(self.damage.into_iter().map(|(name, reason)| Damage { name, reason }).collect())
     }
 }

@@ -1,7 +1,8 @@
-//! Creates a backup: the cells, then the blobs that their keys refer to, then the manifest.
+//! Creates a backup: the volumes, the cells, the blobs that their keys refer to, then the manifest.
 
 use crate::key::random;
-use crate::manifest::{CatalogEntry, CellManifest, Manifest, hex};
+use crate::lock::LockKind;
+use crate::manifest::{CatalogEntry, CellManifest, InstanceVolumes, Manifest, hex};
 use crate::objects::{ObjectSource, copy_blobs};
 use crate::records::RecordWriter;
 use crate::sorter::Sorter;
@@ -9,7 +10,7 @@ use crate::stream::{CellHeader, StateHeader, read_frame};
 use crate::{BackupError, ProgressFn, Repository, Result};
 use bytes::Bytes;
 use std::io::Read;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use synod_kv_coordination::KEYRING;
 use synod_kv_state::{FIRST_CELL, SNAPSHOT_FORMAT, SnapshotReader, Space, live_value};
 use synod_s3::backup::{may_refer_to_blobs, referenced_blobs};
@@ -17,8 +18,29 @@ use synod_s3::backup::{may_refer_to_blobs, referenced_blobs};
 /// The memory for sorting the list of blobs.
 const SORT_RUN_BYTES: usize = 32 << 20;
 
+/// How often the cells are requested if their stream breaks.
+const STREAM_ATTEMPTS_MAX: usize = 3;
+/// The interval at which a waiting backup checks whether pruning has ended.
+const PRUNE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The cluster that is backed up.
+pub trait ClusterSource: ObjectSource {
+    /// Runs the services' dump commands, and stores their output with [`crate::DumpWriter`]. Returns
+    /// all volumes, including those that are left out.
+    fn dump_volumes(
+        &mut self,
+        repository: &Repository,
+        progress: ProgressFn<'_>,
+    ) -> Result<Vec<InstanceVolumes>>;
+
+    /// Opens a [stream](crate::stream) of all cells as they are now. An error is final.
+    fn open_cells(&mut self) -> Result<Box<dyn Read + '_>, String>;
+}
+
 /// What the pass over the cells has found so far.
 struct Inventory {
+    cluster: String,
+    cells: Vec<CellManifest>,
     blobs: Sorter,
     blob_bytes: u64,
     state_bytes: u64,
@@ -81,43 +103,71 @@ fn copy_cell(
     })
 }
 
-/// Backs up the cells in `stream` (see [`crate::stream`]) and their objects. `began` is the time at
-/// which the stream was requested. After an error, the target has no new backup, and the next run
-/// reuses the chunks of this one.
-pub fn create(
+fn copy_cells(
     repository: &Repository,
     stream: &mut dyn Read,
-    objects: &mut dyn ObjectSource,
+    progress: ProgressFn<'_>,
+) -> Result<Inventory> {
+    let header = read_frame(stream).map_err(cluster_error)?;
+    let header: StateHeader = serde_json::from_slice(&header).map_err(cluster_error)?;
+    let mut inventory = Inventory {
+        cluster: header.cluster,
+        cells: Vec::new(),
+        blobs: Sorter::new(SORT_RUN_BYTES),
+        blob_bytes: 0,
+        state_bytes: 0,
+        sealed: false,
+    };
+    for cell in header.cells {
+        let cell = copy_cell(repository, stream, cell, &mut inventory, progress)?;
+        inventory.cells.push(cell);
+    }
+    Ok(inventory)
+}
+
+/// Backs up a cluster. After an error, the target has no new backup, and the next run reuses the
+/// chunks of this one.
+pub fn create(
+    repository: &Repository,
+    source: &mut dyn ClusterSource,
     began: SystemTime,
     progress: ProgressFn<'_>,
 ) -> Result<Manifest> {
-    let header = read_frame(stream).map_err(cluster_error)?;
-    let header: StateHeader = serde_json::from_slice(&header).map_err(cluster_error)?;
     repository.initialize()?;
-    repository.take_added_bytes();
-    let blobs = Sorter::new(SORT_RUN_BYTES);
-    let mut inventory = Inventory { blobs, blob_bytes: 0, state_bytes: 0, sealed: false };
-    let mut cells = Vec::new();
-    for cell in header.cells {
-        cells.push(copy_cell(repository, stream, cell, &mut inventory, progress)?);
+    let lock = repository.lock(LockKind::Backup)?;
+    while lock.is_held_by_others(LockKind::Prune)? {
+        progress("waiting for `synod backup prune` to end", 0, None);
+        std::thread::sleep(PRUNE_POLL_INTERVAL);
     }
-    let previous = repository.previous_catalog(&header.cluster);
-    let Inventory { blobs, blob_bytes: total, sealed, .. } = inventory;
+    repository.take_added_bytes();
+    // Dumps come first, so that the objects which their rows refer to are in the backup.
+    let volumes = source.dump_volumes(repository, progress)?;
+    let mut attempts = 1;
+    let inventory = loop {
+        let mut stream = source.open_cells().map_err(BackupError::Cluster)?;
+        match copy_cells(repository, &mut *stream, progress) {
+            Err(BackupError::Cluster(_)) if attempts < STREAM_ATTEMPTS_MAX => attempts += 1,
+            done => break done?,
+        }
+    };
+    let Inventory { cluster, cells, blobs, blob_bytes: total, sealed, .. } = inventory;
+    let previous = repository.previous_catalog(&cluster);
     let report = |done: u64| progress("saving objects", done, Some(total));
-    let (catalog, blob_bytes) = copy_blobs(repository, blobs, &previous, objects, &report)?;
+    let (catalog, blob_bytes) = copy_blobs(repository, blobs, &previous, source, &report)?;
     let created = humantime::format_rfc3339_millis(began).to_string();
     let manifest = Manifest {
         id: format!("{}-{}", created.replace(['-', ':'], ""), hex(&random::<4>()?)),
         created,
         release: env!("CARGO_PKG_VERSION").into(),
-        cluster: header.cluster,
+        cluster,
         state_format: SNAPSHOT_FORMAT,
         sealed,
         cells,
         catalog,
         blob_bytes,
         added_bytes: repository.take_added_bytes(),
+        volumes,
     };
-    repository.commit(&manifest)?;
+    repository.commit(&manifest, &lock)?;
     Ok(manifest)
 }

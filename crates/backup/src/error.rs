@@ -28,6 +28,10 @@ pub enum BackupError {
     Cluster(String),
     /// The data of these objects could not be read. Each has its reason.
     Unreadable(Vec<String>),
+    /// Another command took this one for dead, and broke its lock in the target.
+    LockLost,
+    /// A restored cluster differs from its backup.
+    Differs(String),
     /// A temporary file, the data directory or the source of entropy failed.
     Local(String),
 }
@@ -60,6 +64,13 @@ impl fmt::Display for BackupError {
                 clusters.iter().try_for_each(|(cluster, backup)| {
                     write!(f, "\n  cluster {cluster}: latest backup {backup}")
                 })
+            }
+            BackupError::LockLost => f.write_str(
+                "the lock in the target has expired or was deleted: check this machine's clock, and \
+                 run the command again",
+            ),
+            BackupError::Differs(reason) => {
+                write!(f, "the restored cluster differs from the backup: {reason}")
             }
             BackupError::Cluster(reason) => write!(f, "no backup was made: {reason}"),
             BackupError::Unreadable(objects) => write!(

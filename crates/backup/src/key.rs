@@ -2,7 +2,10 @@
 
 use crate::manifest::{ChunkId, hex, parse_hex};
 use crate::{BackupError, FORMAT_VERSION, Result};
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use flate2::Compression;
+use flate2::bufread::DeflateDecoder;
+use flate2::write::DeflateEncoder;
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use std::fs::File;
@@ -16,6 +19,37 @@ pub(crate) const CONTENT_BYTES_MAX: usize = 60 << 20;
 const KEY_FILE_BYTES_MAX: u64 = 1_024;
 const CODEC_NONE: u8 = 0;
 const CODEC_LZ4: u8 = 1;
+const CODEC_DEFLATE: u8 = 2;
+const DEFLATE_LEVEL: u32 = 3;
+/// The number and length of the samples that predict whether DEFLATE is worth its time.
+const SAMPLES: usize = 8;
+const SAMPLE_BYTES: usize = 2 << 10;
+
+fn deflate(content: &[u8]) -> io::Result<Vec<u8>> {
+    let mut encoder = DeflateEncoder::new(Vec::new(), Compression::new(DEFLATE_LEVEL));
+    encoder.write_all(content)?;
+    encoder.finish()
+}
+
+/// Returns a codec and its output. DEFLATE is slow on data that is already compressed, which LZ4
+/// skips quickly.
+fn compress(content: &[u8]) -> io::Result<(u8, Vec<u8>)> {
+    let parts = content.chunks(content.len().div_ceil(SAMPLES).max(1));
+    let samples: Vec<&[u8]> = parts.map(|part| &part[..part.len().min(SAMPLE_BYTES)]).collect();
+    let sample = samples.concat();
+    if deflate(&sample)?.len() * 20 < sample.len() * 19 {
+        Ok((CODEC_DEFLATE, deflate(content)?))
+    } else {
+        Ok((CODEC_LZ4, lz4_flex::block::compress(content)))
+    }
+}
+
+/// Decompresses at most one byte more than `length`.
+fn inflate(payload: &[u8], length: usize) -> io::Result<Vec<u8>> {
+    let mut content = Vec::with_capacity(length);
+    DeflateDecoder::new(payload).take(length as u64 + 1).read_to_end(&mut content)?;
+    Ok(content)
+}
 
 /// Returns cryptographically secure random bytes.
 pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
@@ -100,14 +134,18 @@ impl BackupKey {
             let reason = format!("{name} would hold more than {CONTENT_BYTES_MAX} bytes");
             return Err(BackupError::Unsupported(reason));
         }
-        let compressed = lz4_flex::block::compress(content);
+        let (codec, compressed) = compress(content).map_err(BackupError::local)?;
         let (codec, payload) = if compressed.len() < content.len() {
-            (CODEC_LZ4, &compressed[..])
+            (codec, &compressed[..])
         } else {
             (CODEC_NONE, content)
         };
         let (nonce, length) = (random::<NONCE_LEN>()?, (content.len() as u32).to_le_bytes());
-        let mut file = [&MAGIC[..], &[FORMAT_VERSION], &nonce, &[codec], &length, payload].concat();
+        let codec = [codec];
+let parts: [&[u8]; 6] = [&MAGIC[..], &[FORMAT_VERSION], &nonce, &codec, &length, payload];
+        let file_bytes = parts.iter().map(|part| part.len()).sum::<usize>() + MAX_TAG_LEN;
+        let mut file = Vec::with_capacity(file_bytes);
+        parts.iter().for_each(|part| file.extend_from_slice(part));
         let body = &mut file[MAGIC.len() + 1 + NONCE_LEN..];
         let nonce = Nonce::assume_unique_for_key(nonce);
         let tag = self.cipher.seal_in_place_separate_tag(nonce, associated_data(name), body);
@@ -138,6 +176,7 @@ impl BackupKey {
             _ if length > CONTENT_BYTES_MAX => None,
             CODEC_NONE => Some(payload.to_vec()),
             CODEC_LZ4 => lz4_flex::block::decompress(payload, length).ok(),
+            CODEC_DEFLATE => inflate(payload, length).ok(),
             _ => return Err(BackupError::Unsupported(format!("{name} needs a newer release"))),
         };
         content.filter(|content| content.len() == length).ok_or_else(|| damaged("it is malformed"))

@@ -1,13 +1,13 @@
 //! Backups of a whole cluster, in a directory or an S3 store. The stored format is described in
 //! `docs/internals/backup-format.md`.
 //!
-//! **Why a crate**: it reads the cluster only through a byte stream and [`ObjectSource`], so tests
+//! **Why a crate**: it reads the cluster only through [`ClusterSource`], so tests
 //! run it without one.
 //!
 //! **Invariants**
 //! - A manifest is written last, once every chunk that it needs is durable in the target.
-//! - No file is deleted, and only a chunk that is proven damaged is replaced, so a backup cannot
-//!   damage an earlier one.
+//! - A backup deletes no data, and replaces only a chunk that is proven damaged, so it cannot damage
+//!   an earlier one. Pruning deletes only chunks that no manifest needs, while no backup runs.
 //! - Nothing that is read from a target is used before it is authenticated.
 //! - A restore reads the whole backup before it writes anything.
 //! - Memory use does not grow with the size or number of objects, apart from lists of chunk IDs.
@@ -15,28 +15,43 @@
 //! **Must not know**: how the cluster is reached, consensus.
 
 mod check;
+mod compare;
 mod create;
+mod dump;
 mod error;
+mod extract;
 mod key;
+mod lock;
 mod manifest;
 mod objects;
+mod prune;
 mod records;
 mod repository;
 mod restore;
+mod retention;
 mod sorter;
+pub mod status;
 pub mod stream;
 mod target;
 #[cfg(test)]
 mod tests;
+mod upload;
 
 pub use check::{Damage, check};
-pub use create::create;
+pub use compare::{PageFn, compare};
+pub use create::{ClusterSource, create};
+pub use dump::DumpWriter;
 pub use error::BackupError;
+pub use extract::{BucketReader, read_keys};
 pub use key::BackupKey;
-pub use manifest::{CellManifest, ChunkId, Manifest, RecordList};
+pub use manifest::{
+    CellManifest, ChunkId, Dump, InstanceVolumes, Manifest, RecordList, VolumeData,
+};
 pub use objects::ObjectSource;
+pub use prune::{PruneReport, prune};
 pub use repository::{Repository, Selection};
 pub use restore::{NewMember, restore};
+pub use retention::Retention;
 pub use target::Target;
 
 /// The version of the stored format.

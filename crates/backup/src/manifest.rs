@@ -16,7 +16,7 @@ pub(crate) fn parse_hex(text: &str) -> Option<[u8; 32]> {
 }
 
 /// The keyed hash of a chunk's content.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct ChunkId(pub(crate) [u8; 32]);
 
@@ -67,8 +67,64 @@ pub struct CellManifest {
     pub state: RecordList,
 }
 
-/// The root of a complete backup.
+impl CellManifest {
+    /// Names the cell in errors.
+    pub(crate) fn label(&self) -> String {
+        format!("cell {}", self.name)
+    }
+}
+
+/// The output of a dump command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Dump {
+    /// Its length.
+    pub bytes: u64,
+    /// The chunks, in order.
+    pub chunks: Vec<ChunkId>,
+}
+
+/// What a backup holds of some volumes.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeData {
+    /// The output of the service's dump command.
+    Dump(Dump),
+    /// Nothing, because there is no dump command to run. Holds the reason.
+    Skipped(String),
+    /// Nothing, because the dump command failed. Holds the reason.
+    Failed(String),
+}
+
+/// The volumes of one instance of a service, which one dump covers.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct InstanceVolumes {
+    /// The service. Empty for volumes that no service uses.
+    pub service: String,
+    /// The instance's number.
+    pub instance: u32,
+    /// The volumes' names.
+    pub names: Vec<String>,
+    /// Their data, or why it is missing.
+    pub data: VolumeData,
+}
+
+impl InstanceVolumes {
+    /// Returns the volumes as `NAME/NUMBER`.
+    pub fn labels(&self) -> Vec<String> {
+        self.names.iter().map(|name| format!("{name}/{}", self.instance)).collect()
+    }
+
+    /// Returns why the backup does not hold the volumes, unless it does.
+    pub fn left_out(&self) -> Option<&str> {
+        match &self.data {
+            VolumeData::Dump(_) => None,
+            VolumeData::Skipped(reason) | VolumeData::Failed(reason) => Some(reason),
+        }
+    }
+}
+
+/// The root of a complete backup.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Manifest {
     /// The backup's ID. IDs sort by time.
     pub id: String,
@@ -90,12 +146,28 @@ pub struct Manifest {
     pub blob_bytes: u64,
     /// The bytes of the chunks that this backup added to the target.
     pub added_bytes: u64,
+    /// All volumes of the cluster, including those that were left out.
+    #[serde(default)]
+    pub volumes: Vec<InstanceVolumes>,
 }
 
 impl Manifest {
     /// Returns the number of live keys in all cells.
     pub fn keys(&self) -> u64 {
         self.cells.iter().map(|cell| cell.keys).sum()
+    }
+
+    /// Returns the dumps, each with its instance.
+    pub fn dumps(&self) -> impl Iterator<Item = (&InstanceVolumes, &Dump)> {
+        self.volumes.iter().filter_map(|volumes| match &volumes.data {
+            VolumeData::Dump(dump) => Some((volumes, dump)),
+            VolumeData::Skipped(_) | VolumeData::Failed(_) => None,
+        })
+    }
+
+    /// Returns whether a volume is missing although its service names a dump command.
+    pub fn has_failed_dump(&self) -> bool {
+        self.volumes.iter().any(|volumes| matches!(volumes.data, VolumeData::Failed(_)))
     }
 }
 

@@ -6,7 +6,9 @@
 use crate::manifest::{CatalogEntry, ChunkId, Extent, RecordList};
 use crate::records::{RecordWriter, is_boundary, read_catalog};
 use crate::sorter::Sorter;
+use crate::upload::{Upload, Uploader};
 use crate::{BackupError, Repository, Result};
+use std::collections::VecDeque;
 use synod_s3::backup::{BlobRange, READ_BYTES_MAX, READ_RANGES_MAX};
 
 /// Blobs of at least this size get chunks of their own.
@@ -15,6 +17,8 @@ const LARGE_BLOB_BYTES: u64 = 1 << 20;
 const PACK_BYTES_MEAN: u64 = 2 << 20;
 /// A smaller blob counts as this long when chunks are cut.
 const PACK_WEIGHT_MIN: u64 = 8 << 10;
+/// The number of entries that may wait behind a chunk that is still being stored.
+const QUEUED_MAX: usize = 10_000;
 /// A backup gives up after this many unreadable blobs.
 const UNREADABLE_MAX: usize = 10;
 
@@ -34,13 +38,38 @@ fn range(entry: &CatalogEntry, from: u64, to: u64) -> BlobRange {
     BlobRange { blob: entry.blob, size: entry.size, from, to }
 }
 
+/// An entry whose data may not be in the target yet.
+struct Queued {
+    entry: CatalogEntry,
+    /// Its new extents: a chunk, an offset and a length.
+    parts: Vec<(Upload, u32, u32)>,
+}
+
+impl Queued {
+    fn lacks_data(&self) -> bool {
+        self.entry.size > 0 && self.entry.extents.is_empty() && self.parts.is_empty()
+    }
+
+    /// Returns the new extents, once all their chunks are stored.
+    fn extents(&self) -> Option<Vec<Extent>> {
+        let extent = |&(ref upload, offset, length): &(Upload, u32, u32)| {
+            let (chunk, stored) = upload.stored()?;
+            Some(Extent { chunk, offset, length, stored: Some(stored) })
+        };
+        self.parts.iter().map(extent).collect()
+    }
+}
+
 struct Copier<'a> {
     repository: &'a Repository,
     source: &'a mut dyn ObjectSource,
     report: &'a dyn Fn(u64),
-    catalog: RecordWriter<'a>,
-    /// Entries that wait for the open chunk of small blobs. Those without extents go into it.
-    pending: Vec<CatalogEntry>,
+    catalog: RecordWriter,
+    uploader: Uploader,
+    /// Entries that wait for the open chunk of small blobs. Those that lack data go into it.
+    pending: Vec<Queued>,
+    /// Earlier entries, which wait for their chunks to be stored.
+    uploading: VecDeque<Queued>,
     pack_bytes: u64,
     /// The chunk that was most recently found in the target, and the length of its file.
     confirmed: Option<(ChunkId, u64)>,
@@ -85,14 +114,14 @@ impl Copier<'_> {
 
     fn add(&mut self, mut entry: CatalogEntry, previous: Option<CatalogEntry>) -> Result<()> {
         self.source.keep_alive();
-        let mut ends_pack = false;
+        let (mut ends_pack, mut parts) = (false, Vec::new());
         if let Some(previous) = previous
             && previous.size == entry.size
             && self.target_has(&previous.extents)?
         {
             entry.extents = previous.extents;
         } else if entry.size >= LARGE_BLOB_BYTES {
-            if !self.copy_large(&mut entry)? {
+            if !self.copy_large(&entry, &mut parts)? {
                 return Ok(());
             }
         } else {
@@ -105,7 +134,7 @@ impl Copier<'_> {
         }
         self.done_bytes += entry.size;
         (self.report)(self.done_bytes);
-        self.pending.push(entry);
+        self.pending.push(Queued { entry, parts });
         if ends_pack || self.pack_bytes == 0 || self.pending.len() >= READ_RANGES_MAX {
             self.flush()?;
         }
@@ -113,16 +142,14 @@ impl Copier<'_> {
     }
 
     /// Copies a blob into chunks of its own, and returns whether it was readable.
-    fn copy_large(&mut self, entry: &mut CatalogEntry) -> Result<bool> {
+    fn copy_large(&mut self, entry: &CatalogEntry, parts: &mut Vec<(Upload, u32, u32)>) -> Result<bool> {
         for from in (0..entry.size).step_by(READ_BYTES_MAX as usize) {
             let to = entry.size.min(from + READ_BYTES_MAX);
             let data = match self.read(&[range(entry, from, to)]) {
                 Ok(data) => data,
                 Err(reason) => return self.fail(entry, &reason).map(|()| false),
             };
-            let (chunk, stored) = self.repository.put_chunk(&data)?;
-            let length = data.len() as u32;
-            entry.extents.push(Extent { chunk, offset: 0, length, stored: Some(stored) });
+            parts.push((self.uploader.submit(data)?, 0, (to - from) as u32));
             (self.report)(self.done_bytes + to);
         }
         Ok(true)
@@ -130,41 +157,51 @@ impl Copier<'_> {
 
     /// Reads small blobs at once, or else one by one to learn which are unreadable. Returns `None`
     /// if any is.
-    fn read_pack(&mut self, entries: &[&mut CatalogEntry]) -> Result<Option<Vec<u8>>> {
+    fn read_pack(&mut self, entries: &[&mut Queued]) -> Result<Option<Vec<u8>>> {
         let ranges: Vec<BlobRange> =
-            entries.iter().map(|entry| range(entry, 0, entry.size)).collect();
+            entries.iter().map(|queued| range(&queued.entry, 0, queued.entry.size)).collect();
         if ranges.len() > 1
             && let Ok(data) = self.read(&ranges)
         {
             return Ok(Some(data));
         }
         let (mut data, failures) = (Vec::new(), self.unreadable.len());
-        for (entry, range) in entries.iter().zip(ranges) {
+        for (queued, range) in entries.iter().zip(ranges) {
             match self.read(&[range]) {
                 Ok(bytes) => data.extend(bytes),
-                Err(reason) => self.fail(entry, &reason)?,
+                Err(reason) => self.fail(&queued.entry, &reason)?,
             }
         }
         Ok((self.unreadable.len() == failures).then_some(data))
     }
 
-    /// Stores the open chunk of small blobs, and adds the pending entries to the catalog.
+    /// Starts storing the open chunk of small blobs.
     fn flush(&mut self) -> Result<()> {
         let mut pending = std::mem::take(&mut self.pending);
         self.pack_bytes = 0;
-        let lacks_data = |entry: &&mut CatalogEntry| entry.size > 0 && entry.extents.is_empty();
-        let packed: Vec<&mut CatalogEntry> = pending.iter_mut().filter(lacks_data).collect();
+        let packed: Vec<&mut Queued> = pending.iter_mut().filter(|q| q.lacks_data()).collect();
         if !packed.is_empty() {
             let Some(data) = self.read_pack(&packed)? else { return Ok(()) };
-            let (chunk, stored) = self.repository.put_chunk(&data)?;
-            let mut offset = 0;
-            for entry in packed {
-                let length = entry.size as u32;
-                entry.extents.push(Extent { chunk, offset, length, stored: Some(stored) });
+            let (upload, mut offset) = (self.uploader.submit(data)?, 0);
+            for queued in packed {
+                let length = queued.entry.size as u32;
+                queued.parts.push((upload.clone(), offset, length));
                 offset += length;
             }
         }
-        for entry in pending {
+        self.uploading.extend(pending);
+        if self.uploading.len() > QUEUED_MAX {
+            self.uploader.wait()?;
+        }
+        self.write_catalog()
+    }
+
+    /// Adds the entries whose chunks are stored to the catalog, in order.
+    fn write_catalog(&mut self) -> Result<()> {
+        while let Some(extents) = self.uploading.front().and_then(Queued::extents)
+            && let Some(Queued { mut entry, .. }) = self.uploading.pop_front()
+        {
+            entry.extents.extend(extents);
             let json = serde_json::to_vec(&entry).map_err(BackupError::local)?;
             self.catalog.push(0, &entry.blob.0, &json)?;
         }
@@ -186,7 +223,9 @@ pub(crate) fn copy_blobs(
         source,
         report,
         catalog: RecordWriter::new(repository),
+        uploader: Uploader::new(repository),
         pending: Vec::new(),
+        uploading: VecDeque::new(),
         pack_bytes: 0,
         confirmed: None,
         done_bytes: 0,
@@ -204,6 +243,8 @@ pub(crate) fn copy_blobs(
         }
     }
     copier.flush()?;
+    copier.uploader.wait()?;
+    copier.write_catalog()?;
     if !copier.unreadable.is_empty() {
         return Err(BackupError::Unreadable(copier.unreadable));
     }

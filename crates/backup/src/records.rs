@@ -2,6 +2,7 @@
 //! chunks around it as they were.
 
 use crate::manifest::{CatalogEntry, RecordList};
+use crate::upload::{Upload, Uploader};
 use crate::{BackupError, Repository, Result};
 use bytes::Bytes;
 use synod_base::codec::{DecodeError, Reader, put_bytes};
@@ -20,15 +21,17 @@ pub(crate) fn is_boundary(key: &[u8], bytes: u64, mean: u64) -> bool {
 /// A record's kind, key and value.
 pub(crate) type Record = (u8, Bytes, Bytes);
 
-pub(crate) struct RecordWriter<'a> {
-    repository: &'a Repository,
+pub(crate) struct RecordWriter {
+    uploader: Uploader,
+    uploads: Vec<Upload>,
     buffer: Vec<u8>,
     list: RecordList,
 }
 
-impl<'a> RecordWriter<'a> {
-    pub fn new(repository: &'a Repository) -> RecordWriter<'a> {
-        RecordWriter { repository, buffer: Vec::new(), list: RecordList::default() }
+impl RecordWriter {
+    pub fn new(repository: &Repository) -> RecordWriter {
+        let (uploader, list) = (Uploader::new(repository), RecordList::default());
+        RecordWriter { uploader, uploads: Vec::new(), buffer: Vec::new(), list }
     }
 
     pub fn push(&mut self, kind: u8, key: &[u8], value: &[u8]) -> Result<()> {
@@ -43,17 +46,15 @@ impl<'a> RecordWriter<'a> {
 
     fn flush(&mut self) -> Result<()> {
         if !self.buffer.is_empty() {
-            let (chunk, _) = self.repository.put_chunk(&self.buffer)?;
-            self.list.chunks.push(chunk);
             self.list.bytes += self.buffer.len() as u64;
-            self.buffer.clear();
+            self.uploads.push(self.uploader.submit(std::mem::take(&mut self.buffer))?);
         }
         Ok(())
     }
 
     pub fn finish(mut self) -> Result<RecordList> {
         self.flush()?;
-        Ok(self.list)
+        Ok(RecordList { chunks: self.uploader.finish(&self.uploads)?, ..self.list })
     }
 }
 

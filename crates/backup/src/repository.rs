@@ -1,13 +1,16 @@
 //! A target together with its key: chunks and manifests.
 
-use crate::manifest::{ChunkId, Manifest, RecordList};
+use crate::lock::{LockKind, TargetLock};
+use crate::manifest::{ChunkId, Manifest, RecordList, parse_hex};
 use crate::target::FILE_BYTES_MAX;
 use crate::{BackupError, BackupKey, FORMAT_VERSION, Result, Target};
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 /// The only file that is not encrypted. It tells a wrong key from damage.
 const MARKER: &str = "synod-backup.json";
@@ -31,13 +34,14 @@ pub enum Selection<'a> {
     Latest,
 }
 
-/// The backups in one target.
+/// The backups in one target. Clones share their counters.
+#[derive(Clone)]
 pub struct Repository {
-    target: Target,
-    key: BackupKey,
-    has_marker: Cell<bool>,
-    added_bytes: Cell<u64>,
-    replaced_chunks: Cell<u64>,
+    target: Arc<Target>,
+    key: Arc<BackupKey>,
+    has_marker: Arc<AtomicBool>,
+    added_bytes: Arc<AtomicU64>,
+    replaced_chunks: Arc<AtomicU64>,
 }
 
 /// Tells IDs from other files, such as those that a file manager leaves.
@@ -74,17 +78,17 @@ impl Repository {
             }
         }
         Ok(Repository {
-            target,
-            key,
-            has_marker: Cell::new(found.is_some()),
-            added_bytes: Cell::new(0),
-            replaced_chunks: Cell::new(0),
+            target: Arc::new(target),
+            key: Arc::new(key),
+            has_marker: Arc::new(AtomicBool::new(found.is_some())),
+            added_bytes: Arc::default(),
+            replaced_chunks: Arc::default(),
         })
     }
 
     /// Binds a new target to the key.
     pub(crate) fn initialize(&self) -> Result<()> {
-        if self.has_marker.get() {
+        if self.has_marker.load(Relaxed) {
             return Ok(());
         }
         if let Some(id) = self.list()?.last() {
@@ -93,7 +97,7 @@ impl Repository {
         let marker = Marker { format: FORMAT_VERSION.into(), key: self.key.fingerprint().into() };
         let json = serde_json::to_vec(&marker).map_err(BackupError::local)?;
         self.target.put(MARKER, json).map_err(BackupError::Target)?;
-        self.has_marker.set(true);
+        self.has_marker.store(true, Relaxed);
         Ok(())
     }
 
@@ -164,6 +168,23 @@ impl Repository {
 
     /// Reads the manifest of a backup.
     pub fn manifest(&self, id: &str) -> Result<Manifest> {
+        self.read_manifest(id)
+    }
+
+    /// Reads a manifest, and fails if it has fields that this release does not know. They may refer
+    /// to chunks.
+    pub(crate) fn known_manifest(&self, id: &str) -> Result<Manifest> {
+        let known = serde_json::to_value(Manifest::default()).map_err(BackupError::local)?;
+        let fields: serde_json::Map<String, serde_json::Value> = self.read_manifest(id)?;
+        match fields.keys().find(|field| known.get(field.as_str()).is_none()) {
+            Some(field) => Err(BackupError::Unsupported(format!(
+                "backup {id} has the unknown field {field:?}: prune with the release that wrote it"
+            ))),
+            None => self.manifest(id),
+        }
+    }
+
+    fn read_manifest<T: DeserializeOwned>(&self, id: &str) -> Result<T> {
         let name = format!("{MANIFESTS}/{id}");
         let file = if is_backup_id(id) { read_file(&self.target, &name)? } else { None };
         let Some(file) = file else {
@@ -174,13 +195,42 @@ impl Repository {
         serde_json::from_slice(&json).map_err(|e| BackupError::damaged(&name, e))
     }
 
-    /// Completes a backup.
-    pub(crate) fn commit(&self, manifest: &Manifest) -> Result<()> {
+    /// Takes a lock in the target.
+    pub(crate) fn lock(&self, kind: LockKind) -> Result<TargetLock> {
+        TargetLock::acquire(&self.target, kind)
+    }
+
+    /// Deletes manifests durably, so that none returns after its chunks are gone.
+    pub(crate) fn remove_manifests(&self, ids: &[String]) -> Result<()> {
+        let names: Vec<String> = ids.iter().map(|id| format!("{MANIFESTS}/{id}")).collect();
+        self.target.delete(&names).and_then(|()| self.target.sync()).map_err(BackupError::Target)
+    }
+
+    /// Lists the chunks whose IDs begin with this byte, with the lengths of their files.
+    pub(crate) fn list_chunks(&self, first_byte: u8) -> Result<Vec<(ChunkId, u64)>> {
+        let files = self.target.list_with_lengths(&format!("chunks/{first_byte:02x}"));
+        let files = files.map_err(BackupError::Target)?.into_iter();
+        Ok(files.filter_map(|(name, bytes)| Some((ChunkId(parse_hex(&name)?), bytes))).collect())
+    }
+
+    /// Deletes chunks.
+    pub(crate) fn remove_chunks(&self, ids: impl Iterator<Item = ChunkId>) -> Result<()> {
+        let names: Vec<String> = ids.map(ChunkId::file_name).collect();
+        self.target.delete(&names).map_err(BackupError::Target)
+    }
+
+    /// Completes a backup. Whoever breaks `lock` after the last confirmation sees the manifest.
+    pub(crate) fn commit(&self, manifest: &Manifest, lock: &TargetLock) -> Result<()> {
         let name = format!("{MANIFESTS}/{}", manifest.id);
         let json = serde_json::to_vec(manifest).map_err(BackupError::local)?;
         let file = self.key.seal(&name, &json)?;
         self.target.sync().map_err(BackupError::Target)?;
+        lock.confirm()?;
         self.target.put(&name, file).map_err(BackupError::Target)?;
+        if let Err(e) = lock.confirm() {
+            self.remove_manifests(std::slice::from_ref(&manifest.id))?;
+            return Err(e);
+        }
         self.target.sync().map_err(BackupError::Target)
     }
 
@@ -210,14 +260,14 @@ impl Repository {
         let file = self.key.seal(&name, content)?;
         let stored = file.len() as u64;
         self.target.put(&name, file).map_err(BackupError::Target)?;
-        self.added_bytes.set(self.added_bytes.get() + stored);
-        self.replaced_chunks.set(self.replaced_chunks.get() + u64::from(is_damaged));
+        self.added_bytes.fetch_add(stored, Relaxed);
+        self.replaced_chunks.fetch_add(u64::from(is_damaged), Relaxed);
         Ok((id, stored))
     }
 
     /// Returns the number of damaged chunks that were replaced since the target was opened.
     pub fn replaced_chunks(&self) -> u64 {
-        self.replaced_chunks.get()
+        self.replaced_chunks.load(Relaxed)
     }
 
     /// Reads and authenticates a chunk.
@@ -230,6 +280,6 @@ impl Repository {
 
     /// Returns the bytes of chunks written since the previous call.
     pub(crate) fn take_added_bytes(&self) -> u64 {
-        self.added_bytes.take()
+        self.added_bytes.swap(0, Relaxed)
     }
 }

@@ -59,7 +59,7 @@ pub(crate) fn read_cell(
     report: &dyn Fn(u64),
     mut take: impl FnMut(StagedPairs) -> Result<()>,
 ) -> Result<()> {
-    let damaged = |reason: &str| BackupError::damaged(&format!("cell {}", cell.name), reason);
+    let damaged = |reason: &str| BackupError::damaged(&cell.label(), reason);
     let (mut count, mut bytes) = (0, 0);
     for batch in read_batches(repository, &cell.state) {
         let to_pair = |(kind, key, value): Record| Some((Space::from_u8(kind)?, key, value));

@@ -47,9 +47,16 @@ fn write_file(root: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.persist(path).map(drop).map_err(|e| e.error)
 }
 
-fn list_dir(path: &Path) -> io::Result<Vec<String>> {
-    let entries = std::fs::read_dir(path)?;
-    entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+fn list_dir(path: &Path) -> io::Result<Vec<(String, u64)>> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(path)? {
+        let entry = entry?;
+        // Another command may delete the file meanwhile.
+        if let Some(file) = if_exists(entry.metadata())? {
+            files.push((entry.file_name().to_string_lossy().into_owned(), file.len()));
+        }
+    }
+    Ok(files)
 }
 
 impl Target {
@@ -104,6 +111,11 @@ impl Target {
 
     /// Returns the names of the files in a subdirectory, without that directory.
     pub(crate) fn list(&self, dir: &str) -> io::Result<Vec<String>> {
+        Ok(self.list_with_lengths(dir)?.into_iter().map(|(name, _)| name).collect())
+    }
+
+    /// Like [`Target::list`], with each file's length.
+    pub(crate) fn list_with_lengths(&self, dir: &str) -> io::Result<Vec<(String, u64)>> {
         match self {
             Target::Directory(root) => {
                 let path = root.join(dir);
@@ -113,9 +125,24 @@ impl Target {
             Target::S3(client, root) => {
                 let prefix = root.join(&format!("{dir}/"));
                 let objects = client.list(&prefix, false)?.objects;
-                let names =
-                    objects.iter().filter_map(|object| object.key.strip_prefix(&prefix.key));
-                Ok(names.map(str::to_owned).collect())
+                let files = objects.iter().filter_map(|object| {
+                    Some((object.key.strip_prefix(&prefix.key)?.to_owned(), object.size))
+                });
+                Ok(files.collect())
+            }
+        }
+    }
+
+    /// Deletes files. Missing ones are not an error.
+    pub(crate) fn delete(&self, names: &[String]) -> io::Result<()> {
+        match self {
+            Target::Directory(root) => names.iter().try_for_each(|name| {
+                let path = root.join(name);
+                if_exists(std::fs::remove_file(&path)).map(drop).map_err(|e| with_path(&path, &e))
+            }),
+            Target::S3(client, root) => {
+                let keys: Vec<String> = names.iter().map(|name| root.join(name).key).collect();
+                client.delete(&root.bucket, &keys)
             }
         }
     }

@@ -1,9 +1,13 @@
 //! Backups and restores of a state in memory, with a directory as the target.
 
+mod pruning;
+mod reading;
+
 use crate::check::verify;
 use crate::stream::{CellHeader, StateHeader, frame};
 use crate::*;
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 use synod_base::NodeId;
@@ -26,6 +30,46 @@ struct Cluster {
     alarm: Option<AlarmKind>,
     read_bytes: u64,
     clock: u64,
+    /// The output of a service's dump command, if there is one.
+    dump: Vec<u8>,
+    /// The number of streams that break off before one is complete.
+    broken_streams: usize,
+    /// Runs in the middle of a backup.
+    meanwhile: Option<Box<dyn Fn()>>,
+}
+
+impl ClusterSource for Cluster {
+    fn dump_volumes(
+        &mut self,
+        repository: &Repository,
+        _: ProgressFn<'_>,
+    ) -> Result<Vec<InstanceVolumes>> {
+        if self.dump.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut writer = DumpWriter::new(repository);
+        writer.write(&self.dump)?;
+        let (names, data) = (vec!["data".into()], VolumeData::Dump(writer.finish()?));
+        Ok(vec![InstanceVolumes { service: "db".into(), instance: 0, names, data }])
+    }
+
+    fn open_cells(&mut self) -> Result<Box<dyn io::Read + '_>, String> {
+        if let Some(meanwhile) = self.meanwhile.take() {
+            meanwhile();
+        }
+        let mut stream = self.stream();
+        if self.broken_streams > 0 {
+            self.broken_streams -= 1;
+            stream.truncate(1_000);
+        }
+        Ok(Box::new(io::Cursor::new(stream)))
+    }
+}
+
+/// Returns bytes that do not compress, from a linear congruential generator.
+fn noise(seed: u64, size: usize) -> Vec<u8> {
+    let step = |x: &u64| Some(x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
+    std::iter::successors(Some(seed), step).take(size).map(|x| (x >> 56) as u8).collect()
 }
 
 impl ObjectSource for Cluster {
@@ -57,10 +101,7 @@ impl Cluster {
 
     fn put(&mut self, name: u64, size: usize) {
         self.clock += 1;
-        // A linear congruential generator, whose output does not compress.
-        let step = |x: &u64| Some(x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
-        let numbers = std::iter::successors(Some(self.clock), step);
-        let data = numbers.take(size).map(|x| (x >> 56) as u8).collect();
+        let data = noise(self.clock, size);
         self.objects.insert(name, (BlobId(u128::from(self.clock).to_be_bytes()), data));
     }
 
@@ -73,6 +114,7 @@ impl Cluster {
                 serde_json::json!({ "size": size, "etag": "", "modified": 0, "pieces": [[blob, size]] });
             put(format!("synod/s3/object/b/{name}"), meta.to_string(), 0)
         });
+        let puts = puts.chain([put("synod/s3/bucket/b", "{}", 0)]);
         let txn = Command::Txn(change_if(Vec::new(), puts.collect()));
         state.apply(1, 1, &txn).expect("a store").expect("a write");
         if let Some(kind) = self.alarm {
@@ -96,8 +138,8 @@ impl Cluster {
     fn back_up(&mut self, repository: &Repository) -> Result<Manifest> {
         self.clock += 1;
         self.read_bytes = 0;
-        let (stream, began) = (self.stream(), UNIX_EPOCH + Duration::from_secs(self.clock));
-        create(repository, &mut &stream[..], self, began, &quiet)
+        let began = UNIX_EPOCH + Duration::from_secs(self.clock);
+        create(repository, self, began, &quiet)
     }
 }
 
@@ -149,8 +191,10 @@ fn second_backup_reads_and_sends_only_what_changed() {
 fn failed_backup_names_the_object_and_is_resumed() {
     let (dir, mut cluster) = (tempfile::tempdir().expect("a directory"), Cluster::filled());
     let repository = open(dir.path(), 1).expect("a target");
-    let cut_off = cluster.stream()[..1_000].to_vec();
-    assert!(create(&repository, &mut &cut_off[..], &mut cluster, UNIX_EPOCH, &quiet).is_err());
+    cluster.broken_streams = 5;
+    assert!(matches!(cluster.back_up(&repository), Err(BackupError::Cluster(_))));
+    // The next run succeeds in reading the cells at its third attempt.
+    assert_eq!(cluster.broken_streams, 2);
     cluster.lost = Some(cluster.objects[&42].0);
     let error = cluster.back_up(&repository).expect_err("an object is lost").to_string();
     assert!(error.contains("b/42 ") && !error.contains("b/43 "), "{error}");

@@ -1,17 +1,21 @@
-//! `synod backup`: creates, lists, checks and restores backups of a whole cluster.
+//! `synod backup`: creates, checks, prunes and restores backups of a whole cluster.
 
 mod cluster;
+mod create;
+mod recover;
+mod verify;
+mod volumes;
 
 use crate::Outcome;
 use crate::client::{ConnectArgs, OutputFormat, table};
 use crate::snapshot::NewNodeArgs;
 use clap::{Args, Subcommand};
-use cluster::{ClusterObjects, StateStream};
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 use synod_backup::{
-    BackupError, BackupKey, Damage, Manifest, NewMember, Repository, Selection, Target,
+    BackupError, BackupKey, Damage, Manifest, NewMember, Repository, Retention, Selection, Target,
+VolumeData,
 };
 use synod_jobs_placement::format_bytes;
 use synod_supervisor::{note, printable};
@@ -55,7 +59,33 @@ enum BackupCommand {
         #[command(flatten)]
         selection: SelectionArgs,
     },
-    /// Verify a backup and restore it into the data directory of one member of a new cluster
+    /// Restore a backup into a temporary cluster, and compare every key and object
+    Verify {
+        #[command(flatten)]
+        source: SourceArgs,
+        #[command(flatten)]
+        selection: SelectionArgs,
+        /// Directory in which the temporary cluster is created [default: TMPDIR]
+        #[arg(long, value_name = "DIR")]
+        dir: Option<PathBuf>,
+    },
+    /// Delete the backups that retention rules do not keep, and the data that only they need
+    Prune {
+        #[command(flatten)]
+        source: SourceArgs,
+        /// Retention rules, such as daily=7,weekly=4; from last, hourly, daily, weekly, monthly, yearly
+        #[arg(long, value_name = "RULES")]
+        keep: Retention,
+        /// Delete only backups of this cluster [default: apply the rules to each cluster]
+        #[arg(long, value_name = "ID")]
+        cluster: Option<String>,
+        /// Show what would be deleted
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Write a prefix, cell, bucket, application or volume from a backup into a running cluster
+    Recover(Box<recover::RecoverArgs>),
+    /// Check a backup and restore it into the data directory of one member of a new cluster
     Restore {
         #[command(flatten)]
         source: SourceArgs,
@@ -110,9 +140,16 @@ impl SelectionArgs {
 pub fn run(args: BackupArgs) -> Outcome {
     match args.what {
         BackupCommand::Key { file, output } => generate_key(&file, output),
-        BackupCommand::Create { to, key, connect } => create(&to, &key.key_file, &connect),
+        BackupCommand::Create { to, key, connect } => create::run(&to, &key.key_file, &connect),
         BackupCommand::List(source) => list(&source),
         BackupCommand::Check { source, selection } => check(&source, selection.get()),
+        BackupCommand::Verify { source, selection, dir } => {
+            verify::run(&source, selection.get(), dir.as_deref())
+        }
+        BackupCommand::Prune { source, keep, cluster, dry_run } => {
+            prune(&source, &keep, cluster.as_deref(), dry_run)
+        }
+        BackupCommand::Recover(args) => recover::run(&args),
         BackupCommand::Restore { source, selection, node } => {
             restore(&source, selection.get(), &node)
         }
@@ -141,8 +178,9 @@ fn progress_printer() -> impl Fn(&'static str, u64, Option<u64>) {
     move |phase, done, total| {
         if last.get().elapsed() >= PROGRESS_INTERVAL {
             last.set(Instant::now());
-            let total = total.map(|total| format!(" of {}", format_bytes(total)));
-            note(&format!("{phase}: {}{}", format_bytes(done), total.unwrap_or_default()));
+            let total = total.filter(|_| done > 0).map(|total| format!(" of {}", format_bytes(total)));
+            let done = (done > 0).then(|| format!(": {}", format_bytes(done)));
+            note(&format!("{phase}{}{}", done.unwrap_or_default(), total.unwrap_or_default()));
         }
     }
 }
@@ -152,6 +190,17 @@ fn to_json(manifest: &Manifest) -> serde_json::Value {
         serde_json::json!({ "name": cell.name, "revision": cell.revision, "keys": cell.keys })
     });
     let cells: Vec<serde_json::Value> = cells.collect();
+    let volumes = manifest.volumes.iter().map(|volumes| {
+        let bytes = match &volumes.data {
+            VolumeData::Dump(dump) => Some(dump.bytes),
+            VolumeData::Skipped(_) | VolumeData::Failed(_) => None,
+        };
+        serde_json::json!({
+            "service": volumes.service, "instance": volumes.instance, "names": volumes.names,
+            "dump_bytes": bytes, "left_out": volumes.left_out(),
+        })
+    });
+    let volumes: Vec<serde_json::Value> = volumes.collect();
     serde_json::json!({
         "id": manifest.id,
         "created": manifest.created,
@@ -163,39 +212,40 @@ fn to_json(manifest: &Manifest) -> serde_json::Value {
         "blobs": manifest.catalog.count,
         "object_bytes": manifest.blob_bytes,
         "added_bytes": manifest.added_bytes,
+        "volumes": volumes,
     })
 }
 
-fn create(target: &str, key_file: &Path, connect: &ConnectArgs) -> Outcome {
-    let repository = open(target, key_file)?;
-    if let (Ok(key), Ok(dir)) = (key_file.canonicalize(), Path::new(target).canonicalize())
-        && key.starts_with(dir)
-    {
-        return Err("the key file is inside the target, where it protects nothing: move it".into());
+/// Names every volume that a backup does not hold.
+fn report_left_out(manifest: &Manifest) {
+    for volumes in &manifest.volumes {
+        if let Some(reason) = volumes.left_out() {
+            let names = volumes.labels().join(", ");
+            note(&printable(&format!("warning: volume {names} is not in the backup: {reason}")));
+        }
     }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|e| format!("cannot start a runtime: {e}"))?;
-    let (began, mut objects) = (SystemTime::now(), ClusterObjects::new(&runtime, connect));
-    let mut stream = StateStream::open(&runtime, connect)?;
-    let done =
-        synod_backup::create(&repository, &mut stream, &mut objects, began, &progress_printer());
-    objects.release();
-    let replaced = repository.replaced_chunks();
-    if replaced > 0 {
-        note(&format!("damaged chunks replaced: {replaced}; `synod backup check` looks for more"));
-    }
-    let manifest = done.map_err(|e| e.to_string())?;
-    match connect.output {
-        OutputFormat::Json => println!("{}", to_json(&manifest)),
-        OutputFormat::Text => println!(
-            "created backup {}: {} keys and {} of objects; {} added to the target",
-            manifest.id,
-            manifest.keys(),
-            format_bytes(manifest.blob_bytes),
-            format_bytes(manifest.added_bytes)
-        ),
+}
+
+fn new_runtime() -> Outcome<tokio::runtime::Runtime> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|e| format!("cannot start a runtime: {e}"))
+}
+
+fn prune(source: &SourceArgs, keep: &Retention, cluster: Option<&str>, dry_run: bool) -> Outcome {
+    let repository = open(&source.from, &source.key.key_file)?;
+    let report = synod_backup::prune(&repository, keep, cluster, dry_run);
+    let report = report.map_err(|e| e.to_string())?;
+    if source.output == OutputFormat::Json {
+        println!("{}", serde_json::json!(report));
+    } else if report.deferred {
+        println!("deleted nothing, because a backup is running: prune again when it has ended");
+    } else {
+        let verb = if dry_run { "would delete" } else { "deleted" };
+        for id in &report.removed {
+            println!("{verb} backup {id}");
+        }
+        let freed = format_bytes(report.freed_bytes);
+        println!("{verb} {freed} of data; backups kept: {}", report.kept.len());
     }
     Ok(())
 }
@@ -219,12 +269,16 @@ fn list(source: &SourceArgs) -> Outcome {
                 manifest.keys().to_string(),
                 format_bytes(manifest.blob_bytes),
                 format_bytes(manifest.added_bytes),
+                match manifest.volumes.len() {
+                    0 => "-".to_owned(),
+                    all => format!("{} of {all}", manifest.dumps().count()),
+                },
             ]),
             Err(e) => errors.push(e.to_string()),
         }
     }
     if !rows.is_empty() {
-        table::print(["ID", "CLUSTER", "CELLS", "KEYS", "OBJECTS", "ADDED"], &rows);
+        table::print(["ID", "CLUSTER", "CELLS", "KEYS", "OBJECTS", "ADDED", "DUMPS"], &rows);
     }
     if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
 }
@@ -238,6 +292,7 @@ fn check(source: &SourceArgs, selection: Selection<'_>) -> Outcome {
     let (backup, damage) = match repository.select(selection) {
         Ok(manifest) => {
             note(&format!("checking {}", describe(&manifest)));
+            report_left_out(&manifest);
             let found = synod_backup::check(&repository, &manifest, &progress_printer());
             (Some(to_json(&manifest)), found.map_err(|e| e.to_string())?)
         }
@@ -294,6 +349,14 @@ fn restore(source: &SourceArgs, selection: Selection<'_>, node: &NewNodeArgs) ->
     }
     if manifest.catalog.count > 0 {
         note("the backup has objects: start every member with --listen-s3-urls");
+    }
+    report_left_out(&manifest);
+    if manifest.dumps().next().is_some() {
+        note(&format!(
+            "the backup has volumes: when the cluster and its workers run, load them with `synod \
+             backup recover --volumes --backup {}`",
+            manifest.id
+        ));
     }
     node.report((revision, Vec::new()), manifest.keys(), source.output);
     Ok(())

@@ -61,6 +61,8 @@ pub struct CollectorConfig {
     pub lost_replicas: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// See [`synod_diagnose::Signals::sealing`].
     pub sealing: Arc<dyn Fn() -> Option<synod_diagnose::SealingProblem> + Send + Sync>,
+    /// See [`synod_diagnose::Signals::backups`].
+    pub backups: Arc<dyn Fn() -> Vec<synod_diagnose::BackupProblem> + Send + Sync>,
     /// See [`synod_diagnose::Signals::open_addresses`].
     pub open_addresses: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
 }

@@ -399,6 +399,7 @@ impl SignalSampler {
             zookeeper: (self.config.zookeeper)(),
             lost_copies: (self.config.lost_replicas)(),
             sealing: (self.config.sealing)(),
+            backups: (self.config.backups)(),
             open_addresses: (self.config.open_addresses)(),
             exposed_proxies: exposed_proxies(handle),
             deadlock: history.deadlock.clone(),

@@ -249,6 +249,7 @@ fn warnings(nodes: &[Node]) -> Vec<Warning> {
         }
     }
     all.extend(crate::sealing::warnings(nodes));
+    all.extend(crate::backups::warnings(nodes));
     all
 }
 

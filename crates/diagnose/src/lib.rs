@@ -8,6 +8,7 @@
 //! **Must not know**: sockets, clocks, and which fault a test injected.
 
 mod addresses;
+mod backups;
 mod cause;
 mod cells;
 mod client_errors;
@@ -42,6 +43,7 @@ pub use health_checks::{CheckHistory, CheckResult, HealthTransition};
 pub use history::{IncidentHistory, IncidentRecord, trim_history};
 pub use proxies::EXPOSED_PROXIES;
 pub use remediation::pick_successor;
+pub use backups::BackupProblem;
 pub use sealing::SealingProblem;
 pub use signals::{
     CellSignals, ClientErrors, ClientPattern, ClusterRecord, FailingInstance, JobSignals,

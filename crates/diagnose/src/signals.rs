@@ -77,6 +77,9 @@ pub struct Signals {
     /// The node's problem with the sealing of secrets, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sealing: Option<crate::SealingProblem>,
+    /// The problems with the cluster's backups.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub backups: Vec<crate::BackupProblem>,
     /// Bytes of the first cell's keyspace, of the old versions in it, and of its quota (0 if it has
     /// none).
     pub used_bytes: u64,

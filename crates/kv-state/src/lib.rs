@@ -48,7 +48,7 @@ pub use lease::LEASE_TTL_MAX;
 pub use reader::{LeaseInfo, PublishedState, StateReader};
 pub use snapshot::{
     FORMAT_VERSION as SNAPSHOT_FORMAT, SnapshotCursor, SnapshotError, SnapshotHeader,
-    SnapshotReader, SnapshotWriter, StagedPairs, live_value,
+    SnapshotReader, SnapshotWriter, StagedPairs, live_pair, live_value,
 };
 pub use state::{StateLimits, StateMachine};
 pub use storage::interface::{

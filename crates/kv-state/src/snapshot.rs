@@ -200,6 +200,11 @@ pub fn live_value(record: Bytes) -> Result<Bytes, StoreError> {
     Ok(LiveRecord::decode(Bytes::new(), record)?.kv.value)
 }
 
+/// Decodes a record of [`Space::Latest`] with its key.
+pub fn live_pair(key: Bytes, record: Bytes) -> Result<crate::KeyValue, StoreError> {
+    Ok(LiveRecord::decode(key, record)?.kv)
+}
+
 /// Reads a snapshot from pieces of any size.
 #[derive(Default)]
 pub struct SnapshotReader {

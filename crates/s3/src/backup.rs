@@ -1,21 +1,24 @@
 //! What backups need from the object store: the blobs that keys refer to, their data, a hold on the
 //! trash, and the files and records of a restored node.
 
+use crate::api::query::{encode, encode_path};
 use crate::api::router::S3Request;
+use crate::auth::sigv4::sign_outgoing;
 use crate::context::StoreContext;
 use crate::disk::blob_id::BlobId;
-use crate::disk::format::{BlobLabel, FrameEncoder, encode_header};
+use crate::disk::format::{BlobLabel, FrameEncoder, data_length, encode_header, frames};
 use crate::disk::store::BlobStore;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{
-    self as keys, BlobRecord, KeyspaceError, NodeRecord, ObjectMeta, PartRecord, WriteBatch,
+    self as keys, BlobRecord, KeyPair, KeyspaceError, NodeRecord, ObjectMeta, PartRecord, WriteBatch,
 };
 use crate::replicas::reader::read_range;
 use crate::time;
 use bytes::Bytes;
-use http::{Response, StatusCode};
+use http::{Method, Response, StatusCode};
 use hyper::body::Incoming;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -310,12 +313,109 @@ impl RestoredFile {
     }
 }
 
+/// Reads the files that a restore has written.
+pub struct RestoredBlobs(BlobStore);
+
+impl RestoredBlobs {
+    /// Opens a member's directory of objects.
+    pub fn open(dir: &Path) -> io::Result<RestoredBlobs> {
+        BlobStore::open(dir).map(RestoredBlobs)
+    }
+
+    /// Returns a blob's length.
+    pub fn size(&self, blob: BlobId) -> io::Result<u64> {
+        Ok(self.0.read(blob)?.size)
+    }
+
+    /// Verifies a blob's checksums, and passes its data to `take`.
+    pub fn read(&self, blob: BlobId, mut take: impl FnMut(&[u8])) -> io::Result<()> {
+        let file = self.0.read(blob)?;
+        for index in 0..frames(file.size) {
+            for frame in file.frames(index, 1)? {
+                take(&frame[..data_length(&frame)]);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the key of a bucket's record.
+pub fn bucket_key(bucket: &str) -> Vec<u8> {
+    keys::bucket(bucket)
+}
+
+/// Returns the key prefix of a bucket's current objects.
+pub fn object_prefix(bucket: &str) -> Vec<u8> {
+    keys::object(bucket, "")
+}
+
+/// What it takes to write an object again through the S3 API.
+pub struct ObjectRecord {
+    /// The object's key.
+    pub key: String,
+    /// Its length.
+    pub size: u64,
+    /// The request headers that give it its content type, metadata and tags.
+    pub headers: BTreeMap<String, String>,
+    /// The blobs that hold its data, in order.
+    pub blobs: Vec<BlobId>,
+}
+
+fn encode_pairs<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> String {
+    let pairs = pairs.map(|(name, value)| format!("{}={}", encode(name), encode(value)));
+    pairs.collect::<Vec<_>>().join("&")
+}
+
+impl ObjectRecord {
+    /// Parses a record below [`object_prefix`]. `name` is the rest of its key.
+    pub fn parse(name: &[u8], value: &[u8]) -> Result<ObjectRecord, String> {
+        let key = String::from_utf8_lossy(name).into_owned();
+        let ObjectMeta { size, mut headers, tags, pieces, .. } = serde_json::from_slice(value)
+            .map_err(|e| format!("the record of {key:?} cannot be read: {e}"))?;
+        if !tags.is_empty() {
+            let tags = tags.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+            headers.insert("x-amz-tagging".into(), encode_pairs(tags));
+        }
+        let blobs = pieces.into_iter().map(|(blob, _)| blob).collect();
+        Ok(ObjectRecord { key, size, headers, blobs })
+    }
+}
+
+/// A request to a storage node that is not signed yet.
+pub struct UnsignedRequest<'a> {
+    /// The method.
+    pub method: Method,
+    /// `/BUCKET/KEY`, not encoded.
+    pub path: &'a str,
+    /// The query parameters.
+    pub query: &'a [(&'a str, &'a str)],
+    /// The headers.
+    pub headers: &'a BTreeMap<String, String>,
+    /// The body.
+    pub body: Bytes,
+}
+
+impl UnsignedRequest<'_> {
+    /// Signs the request for the node at `host`.
+    pub fn sign(&self, key_pair: &KeyPair, host: &str) -> Result<http::Request<Bytes>, String> {
+        let (path, query) = (encode_path(self.path), encode_pairs(self.query.iter().copied()));
+        let uri = if query.is_empty() { path } else { format!("{path}?{query}") };
+        let mut request = http::Request::builder().method(&self.method).uri(uri);
+        for (name, value) in self.headers {
+            request = request.header(name.as_str(), value.as_bytes());
+        }
+        let request = request.header("host", host).body(self.body.clone());
+        let (mut head, body) = request.map_err(|e| e.to_string())?.into_parts();
+        sign_outgoing(&mut head, key_pair, "us-east-1", &body, time::now() / 1_000)?;
+        Ok(http::Request::from_parts(head, body))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::replicas::connector::PeerConnector;
     use crate::test_nodes::TestCluster;
-    use http::Method;
 
     async fn send(nodes: &TestCluster, request: &BackupRequest) -> (u16, String) {
         let body = serde_json::to_string(request).expect("JSON");

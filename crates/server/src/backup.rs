@@ -1,5 +1,8 @@
 //! The endpoint `/synod/backup`, which streams all cells as of one moment. The stream's format is
-//! in [`synod_backup::stream`].
+//! in [`synod_backup::stream`]. The submodules run scheduled backups and report on them.
+
+pub(crate) mod schedule;
+pub(crate) mod status;
 
 use bytes::Bytes;
 use http::{Method, Response, StatusCode};

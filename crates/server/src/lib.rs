@@ -49,7 +49,7 @@ use synod_metrics::Family;
 use synod_supervisor::Outcome;
 
 /// All of a node's metric families, grouped by component.
-pub const METRICS: [&[Family]; 9] = [
+pub const METRICS: [&[Family]; 10] = [
     synod_api_etcd::METRICS,
     synod_kv_runtime::METRICS,
     synod_kv_services::METRICS,
@@ -57,6 +57,7 @@ pub const METRICS: [&[Family]; 9] = [
     synod_monitor::METRICS,
     job_api::status::METRICS,
     object_store::METRICS,
+    backup::status::METRICS,
     synod_api_zookeeper::METRICS,
     synod_api_consul::METRICS,
 ];

@@ -1,5 +1,6 @@
 //! A node's lifecycle: starting its member and APIs, and shutting down.
 
+use crate::backup::status::BackupStatus;
 use crate::console_actions::ConsoleActions;
 use crate::job_api::status::{self, JobScanner};
 use crate::security::guard::guard;
@@ -154,6 +155,7 @@ async fn serve(settings: &Settings) -> Outcome {
     handle.client_ports_opened();
     let objects = object_store::start(settings, &keyspace, &clients, &shown).await?;
     let jobs = job_agent::start(settings, &handle, &listening, serving.in_process(), offered)?;
+    crate::backup::schedule::start(settings, &handle, &listening, serving.in_process())?;
     let (mut ready, mut stop) = (false, synod_jobs::AgentStop::Shutdown);
     let end = loop {
         tokio::select! {
@@ -268,6 +270,8 @@ async fn start_apis(
     }
     objects.route(&mut router);
     crate::backup::route(&mut router, keyspace);
+    let backups = BackupStatus::new(settings, handle);
+    router.register_metrics(move |page| backups.write_metrics(page));
     crate::security::s3_key::route(&mut router, keyspace);
     crate::security::sealing::start(&mut router, keyspace);
     if settings.jobs {
@@ -340,6 +344,10 @@ fn collector_config(
             Arc::new(move || objects.lost_replicas())
         },
         sealing: crate::security::sealing::watch(keyspace.clone()),
+        backups: {
+            let status = BackupStatus::new(settings, handle);
+            Arc::new(move || status.problems())
+        },
         open_addresses: {
             let (settings, handle) = (settings.clone(), handle.clone());
             Arc::new(move || {

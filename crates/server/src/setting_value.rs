@@ -95,6 +95,18 @@ impl SettingValue for Redundancy {
     }
 }
 
+impl SettingValue for synod_jobs::Cron {
+    fn parse(text: &str) -> Outcome<synod_jobs::Cron> {
+        text.parse()
+    }
+}
+
+impl SettingValue for synod_backup::Retention {
+    fn parse(text: &str) -> Outcome<synod_backup::Retention> {
+        text.parse()
+    }
+}
+
 impl SettingValue for Protocol {
     fn parse(text: &str) -> Outcome<Protocol> {
         text.parse()

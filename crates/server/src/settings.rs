@@ -13,8 +13,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use synod_api_etcd::EtcdConfig;
+use synod_backup::Retention;
 use synod_consensus::{Limits, Protocol};
-use synod_jobs::MachineSettings;
+use synod_jobs::{Cron, MachineSettings};
 use synod_kv_replica::CellLimits;
 use synod_kv_runtime::{ClusterState, MemberConfig};
 use synod_kv_services::login::{Jwt, LoginConfig};
@@ -246,6 +247,18 @@ settings! {
     job_offer: String = String::new(), "SYNOD_JOB_OFFER", "LIST";
     /// Node attributes that jobs can select on, as comma-separated NAME=VALUE pairs [default: none]
     job_attributes: String = String::new(), "SYNOD_JOB_ATTRIBUTES", "LIST";
+    /// Target of scheduled backups: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables) [default: none]
+    backup_to: String = String::new(), "SYNOD_BACKUP_TO", "TARGET";
+    /// Key file that encrypts scheduled backups, from `synod backup key` [default: none]
+    backup_key_file: PathBuf = PathBuf::new(), "SYNOD_BACKUP_KEY_FILE", "FILE";
+    /// When to back up, as a cron expression in UTC, such as "0 3 * * *" [default: none]
+    backup_schedule: Parsed<Option<Cron>> = Parsed::default(), "SYNOD_BACKUP_SCHEDULE", "CRON";
+    /// Retention rules that are applied after each scheduled backup, such as daily=7,weekly=4 [default: keep all]
+    backup_keep: Parsed<Option<Retention>> = Parsed::default(), "SYNOD_BACKUP_KEEP", "RULES";
+    /// When to restore the latest backup into a temporary cluster and compare, as a cron expression in UTC [default: never]
+    backup_verify_schedule: Parsed<Option<Cron>> = Parsed::default(), "SYNOD_BACKUP_VERIFY_SCHEDULE", "CRON";
+    /// Age of the last good backup at which an alert fires and `synod doctor` warns, in seconds; 0 disables both [default: 129600]
+    backup_max_age_s: u64 = 129_600, "SYNOD_BACKUP_MAX_AGE_S", "SECONDS";
     /// Threshold for reporting a slow request with a log line, an event and an exemplar, in milliseconds; 0 disables it [default: 100]
     slow_request_ms: u64 = EtcdConfig::default().slow_ms, "SYNOD_SLOW_REQUEST_MS", "MS";
     /// Disk space for recent per-second node reports, in bytes, capped at 1% of the disk; `synod explain` reads them when the nodes are down; 0 disables recording [default: 67108864]
@@ -389,6 +402,7 @@ impl Settings {
         if self.jobs && !self.cluster_file.as_os_str().is_empty() {
             return Err(crate::job_agent::cluster_file_error(&self.cluster_file));
         }
+        crate::backup::schedule::validate(self)?;
         MachineSettings::parse(&self.job_offer, &self.job_attributes)?;
         if self.self_signed_cert_validity == 0 {
             return Err("self-signed-cert-validity must be at least 1".into());

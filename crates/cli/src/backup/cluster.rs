@@ -20,14 +20,14 @@ use synod_supervisor::note;
 use tokio::runtime::Runtime;
 
 /// How long a node may take for a piece of the stream, or for a chunk of objects.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pauses before all nodes are tried again, in ms. Together they outlast an election.
 const RETRY_DELAYS_MS: [u64; 4] = [250, 1_000, 2_000, 4_000];
 const HOLD_RENEWAL_INTERVAL: Duration = Duration::from_millis(HOLD_TTL_MS / 6);
 const ERROR_BYTES_MAX: usize = 4 << 10;
 
 /// Runs `work` to completion, or until the timeout.
-fn block_on<T>(
+pub(super) fn block_on<T>(
     runtime: &Runtime,
     timeout: Duration,
     work: impl Future<Output = Outcome<T>>,
@@ -36,21 +36,45 @@ fn block_on<T>(
     done.map_err(|_| format!("no answer within {} s", timeout.as_secs()))?
 }
 
+/// Repeats `work` for as long as an election may take.
+pub(super) fn with_retries<T>(mut work: impl FnMut() -> Outcome<T>) -> Outcome<T> {
+    for delay in RETRY_DELAYS_MS {
+        if let Ok(done) = work() {
+            return Ok(done);
+        }
+        std::thread::sleep(Duration::from_millis(delay));
+    }
+    work()
+}
+
+/// Returns the text of the first XML element of this name.
+pub(super) fn xml_text(xml: &[u8], name: &str) -> Option<String> {
+    let xml = String::from_utf8_lossy(xml);
+    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
+    rest.split("</").next().map(str::to_owned)
+}
+
+/// Returns the message of an S3 error response.
+pub(super) fn s3_error(status: u16, body: &[u8]) -> String {
+    xml_text(body, "Message").unwrap_or_else(|| format!("status {status}"))
+}
+
 /// Requests the stream from one node. The inner error is a refusal: a status and its text.
-async fn request_state(endpoint: &str) -> Outcome<Result<Incoming, (u16, String)>> {
+async fn request_state(endpoint: &str, method: Method) -> Outcome<Result<Incoming, (u16, String)>> {
     let stream = access().dial(endpoint, "http/1.1").await.map_err(|e| e.to_string())?;
     let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = connected.map_err(|e| e.to_string())?;
     tokio::spawn(connection);
-    let mut request = hyper::Request::get(STATE_PATH).header("host", address_of(endpoint));
+    let request = hyper::Request::builder().method(method).uri(STATE_PATH);
+let mut request = request.header("host", address_of(endpoint));
     if let Some(credentials) = access().header_at(endpoint) {
         request = request.header("authorization", credentials);
     }
     let request = request.body(Empty::<Bytes>::new()).map_err(|e| e.to_string())?;
     let response = sender.send_request(request).await;
-    let response = response.map_err(|e| format!("invalid HTTP response: {e}"))?;
+    let response = response.map_err(|e| format!("it does not speak HTTP as expected: {e}"))?;
     let status = response.status().as_u16();
-    if status == 200 {
+    if status == 200 || status == 405 {
         return Ok(Ok(response.into_body()));
     }
     let text = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect().await;
@@ -65,26 +89,34 @@ pub(super) struct StateStream<'a> {
     unread: Bytes,
 }
 
+/// Sends the request to the first endpoint that accepts it.
+fn request_any(runtime: &Runtime, connect: &ConnectArgs, method: &Method) -> Outcome<Incoming> {
+    let (timeout, mut failures) = (Duration::from_secs(connect.timeout), Vec::new());
+    for endpoint in &connect.endpoints {
+        let reason = match block_on(runtime, timeout, request_state(endpoint, method.clone())) {
+            Ok(Ok(body)) => return Ok(body),
+            Ok(Err((401 | 403, text))) => {
+                return Err(format!("{text}: a backup holds everything, so it needs the role root"));
+            }
+            Ok(Err((404, _))) => "this node is too old for `synod backup`: upgrade it".to_owned(),
+            Ok(Err((_, reason))) | Err(reason) => reason,
+        };
+        failures.push(format!("{}: {reason}", address_of(endpoint)));
+    }
+    Err(unreachable_message(&failures))
+}
+
+/// Checks that a node would send the stream to this user. A node checks the user before the method,
+/// so a POST gets the status 405 and costs nothing.
+pub(super) fn check_access(runtime: &Runtime, connect: &ConnectArgs) -> Outcome {
+    request_any(runtime, connect, &Method::POST).map(drop)
+}
+
 impl<'a> StateStream<'a> {
     /// Opens the stream at the first endpoint that serves it.
     pub(super) fn open(runtime: &'a Runtime, connect: &ConnectArgs) -> Outcome<StateStream<'a>> {
-        let (timeout, mut failures) = (Duration::from_secs(connect.timeout), Vec::new());
-        for endpoint in &connect.endpoints {
-            let reason = match block_on(runtime, timeout, request_state(endpoint)) {
-                Ok(Ok(body)) => return Ok(StateStream { runtime, body, unread: Bytes::new() }),
-                Ok(Err((401 | 403, text))) => {
-                    return Err(format!(
-                        "{text}: a backup holds everything, so it needs the role root"
-                    ));
-                }
-                Ok(Err((404, _))) => {
-                    "this node is too old for `synod backup`: upgrade it".to_owned()
-                }
-                Ok(Err((_, reason))) | Err(reason) => reason,
-            };
-            failures.push(format!("{}: {reason}", address_of(endpoint)));
-        }
-        Err(unreachable_message(&failures))
+        let body = with_retries(|| request_any(runtime, connect, &Method::GET))?;
+        Ok(StateStream { runtime, body, unread: Bytes::new() })
     }
 }
 
@@ -105,12 +137,12 @@ impl Read for StateStream<'_> {
 }
 
 /// The cluster's key pair, and the addresses of its storage nodes. The first is used until it fails.
-struct StorageNodes {
-    key_pair: KeyPair,
-    urls: Vec<String>,
+pub(super) struct StorageNodes {
+    pub key_pair: KeyPair,
+    pub urls: Vec<String>,
 }
 
-async fn find_storage_nodes(connect: &ConnectArgs) -> Outcome<StorageNodes> {
+pub(super) async fn find_storage_nodes(connect: &ConnectArgs) -> Outcome<StorageNodes> {
     let client = connect_client(&connect.endpoints).await?;
     let key_pair = crate::object::access(&client).await?;
     let records = client.list(NODES).await.map_err(|e| e.to_string())?;
@@ -158,27 +190,13 @@ impl<'a> ClusterObjects<'a> {
                     return Ok(data);
                 }
                 Ok((501, _)) => "this node is too old for `synod backup`".to_owned(),
-                Ok((status, text)) => {
-                    let text = String::from_utf8_lossy(&text);
-                    let message = text.split("<Message>").nth(1).and_then(|t| t.split("</").next());
-                    message.map_or_else(|| format!("status {status}"), str::to_owned)
-                }
+                Ok((status, body)) => s3_error(status, &body),
                 Err(reason) => reason,
             };
             reasons.push(format!("{url}: {reason}"));
             nodes.urls.rotate_left(1);
         }
         Err(if reasons.is_empty() { "no node serves objects".into() } else { reasons.join("; ") })
-    }
-
-    fn send_with_retries(&mut self, request: &BackupRequest) -> Outcome<Vec<u8>> {
-        for delay in RETRY_DELAYS_MS {
-            if let Ok(data) = self.send(request) {
-                return Ok(data);
-            }
-            std::thread::sleep(Duration::from_millis(delay));
-        }
-        self.send(request)
     }
 
     /// Ends the hold. If that fails, the hold expires.
@@ -191,7 +209,8 @@ impl<'a> ClusterObjects<'a> {
 
 impl ObjectSource for ClusterObjects<'_> {
     fn read(&mut self, ranges: &[BlobRange]) -> Outcome<Vec<u8>> {
-        self.send_with_retries(&BackupRequest::Read { ranges: ranges.to_vec() })
+        let request = BackupRequest::Read { ranges: ranges.to_vec() };
+        with_retries(|| self.send(&request))
     }
 
     fn keep_alive(&mut self) {

@@ -360,7 +360,7 @@ impl ConnectArgs {
 pub struct CellFlag {
     /// Use this cell instead of main
     #[arg(long, global = true, value_name = "NAME")]
-    cell: Option<String>,
+    pub(crate) cell: Option<String>,
 }
 
 impl CellFlag {

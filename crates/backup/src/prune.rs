@@ -1,0 +1,90 @@
+//! Deletes the backups that the retention rules do not keep, and the chunks that no backup needs.
+//!
+//! A chunk is deleted only with proof: every manifest and catalog in the target was read and
+//! authenticated, none refers to it, and no backup is running that could begin to.
+
+use crate::lock::LockKind;
+use crate::manifest::{ChunkId, Manifest};
+use crate::records::read_catalog;
+use crate::{Repository, Result, Retention};
+use serde::Serialize;
+use std::collections::HashSet;
+
+/// The number of chunks that are deleted after each confirmation of the lock.
+const DELETE_BATCH_SIZE: usize = 100;
+
+/// What pruning did, or would do.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct PruneReport {
+    /// The IDs of the backups that remain.
+    pub kept: Vec<String>,
+    /// The IDs of the backups that were deleted.
+    pub removed: Vec<String>,
+    /// The number of chunks that were deleted.
+    pub removed_chunks: u64,
+    /// The total length of their files.
+    pub freed_bytes: u64,
+    /// Whether nothing was deleted because a backup is running.
+    pub deferred: bool,
+}
+
+fn needed_chunks(repository: &Repository, backups: &[&Manifest]) -> Result<HashSet<ChunkId>> {
+    let mut needed = HashSet::new();
+    for backup in backups {
+        needed.extend(backup.cells.iter().flat_map(|cell| &cell.state.chunks));
+        needed.extend(backup.dumps().flat_map(|(_, dump)| &dump.chunks));
+        needed.extend(&backup.catalog.chunks);
+        for entry in read_catalog(repository, &backup.catalog) {
+            needed.extend(entry?.extents.iter().map(|extent| extent.chunk));
+        }
+    }
+    Ok(needed)
+}
+
+/// Applies the rules to the backups of `cluster`, or else to those of each cluster. With `dry_run`,
+/// it only reports.
+pub fn prune(
+    repository: &Repository,
+    rules: &Retention,
+    cluster: Option<&str>,
+    dry_run: bool,
+) -> Result<PruneReport> {
+    // Without a manifest, nothing shows that the key is right or that this is a target at all.
+    if repository.list()?.is_empty() {
+        return Ok(PruneReport::default());
+    }
+    let lock = if dry_run { None } else { Some(repository.lock(LockKind::Prune)?) };
+    if let Some(lock) = &lock
+        && lock.is_held_by_others(LockKind::Backup)?
+    {
+        return Ok(PruneReport { kept: repository.list()?, deferred: true, ..Default::default() });
+    }
+    let ids = repository.list()?;
+    let backups: Result<Vec<_>> = ids.iter().map(|id| repository.known_manifest(id)).collect();
+    let backups = backups?;
+    let keep = rules.keep(&backups);
+    let (kept, removed): (Vec<&Manifest>, Vec<&Manifest>) = backups.iter().partition(|backup| {
+        keep.contains(backup.id.as_str()) || cluster.is_some_and(|only| only != backup.cluster)
+    });
+    let needed = needed_chunks(repository, &kept)?;
+    let ids_of = |all: &[&Manifest]| all.iter().map(|b| b.id.clone()).collect::<Vec<_>>();
+    let mut report =
+        PruneReport { kept: ids_of(&kept), removed: ids_of(&removed), ..Default::default() };
+    if let Some(lock) = &lock {
+        lock.confirm()?;
+        repository.remove_manifests(&report.removed)?;
+    }
+    for dir in 0..=u8::MAX {
+        let mut unused = repository.list_chunks(dir)?;
+        unused.retain(|(id, _)| !needed.contains(id));
+        for batch in unused.chunks(DELETE_BATCH_SIZE) {
+            if let Some(lock) = &lock {
+                lock.confirm()?;
+                repository.remove_chunks(batch.iter().map(|(id, _)| *id))?;
+            }
+            report.removed_chunks += batch.len() as u64;
+            report.freed_bytes += batch.iter().map(|(_, bytes)| bytes).sum::<u64>();
+        }
+    }
+    Ok(report)
+}

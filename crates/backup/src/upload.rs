@@ -1,0 +1,77 @@
+//! Stores chunks on background threads, so that reading, compressing and writing overlap.
+
+use crate::manifest::ChunkId;
+use crate::{BackupError, Repository, Result};
+use std::collections::VecDeque;
+use std::sync::{Arc, OnceLock};
+use std::thread::JoinHandle;
+
+/// The number of chunks in flight. Each needs about twice its length in memory.
+const UPLOADS_MAX: usize = 4;
+
+/// A chunk that was handed to an [`Uploader`].
+#[derive(Clone, Default)]
+pub(crate) struct Upload(Arc<OnceLock<(ChunkId, u64)>>);
+
+impl Upload {
+    /// Returns the chunk's ID and the length of its file, once it is stored.
+    pub fn stored(&self) -> Option<(ChunkId, u64)> {
+        self.0.get().copied()
+    }
+}
+
+pub(crate) struct Uploader {
+    repository: Repository,
+    running: VecDeque<JoinHandle<Result<()>>>,
+}
+
+impl Uploader {
+    pub fn new(repository: &Repository) -> Uploader {
+        Uploader { repository: repository.clone(), running: VecDeque::new() }
+    }
+
+    /// Starts storing a chunk. Fails if an earlier one could not be stored.
+    pub fn submit(&mut self, content: Vec<u8>) -> Result<Upload> {
+        self.wait_until_at_most(UPLOADS_MAX - 1)?;
+        let (repository, upload) = (self.repository.clone(), Upload::default());
+        let slot = upload.0.clone();
+        let store = move || -> Result<()> {
+            let stored = repository.put_chunk(&content)?;
+            slot.get_or_init(|| stored);
+            Ok(())
+        };
+        let thread = std::thread::Builder::new().name("backup-upload".into()).spawn(store);
+        self.running.push_back(thread.map_err(BackupError::local)?);
+        Ok(upload)
+    }
+
+    /// Waits until all chunks are stored.
+    pub fn wait(&mut self) -> Result<()> {
+        self.wait_until_at_most(0)
+    }
+
+    /// Waits until all chunks are stored, and returns the IDs of `uploads`.
+    pub fn finish(mut self, uploads: &[Upload]) -> Result<Vec<ChunkId>> {
+        self.wait()?;
+        let ids = uploads.iter().map(|upload| Some(upload.stored()?.0));
+        ids.collect::<Option<_>>().ok_or_else(|| BackupError::local("a chunk was not stored"))
+    }
+
+    fn wait_until_at_most(&mut self, count: usize) -> Result<()> {
+        while self.running.len() > count
+            && let Some(thread) = self.running.pop_front()
+        {
+            thread.join().map_err(|_| BackupError::local("an upload thread panicked"))??;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Uploader {
+    /// No write may outlive the backup's lock.
+    fn drop(&mut self) {
+        for thread in self.running.drain(..) {
+            let _ = thread.join();
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! `synod backup verify`: restores a backup into a temporary cluster, and compares the two.
+//!
+//! The cluster is one member in this process, without any listener or API. So it needs no login,
+//! exposes no data, runs none of the restored jobs, and expires neither leases nor objects.
+
+use super::cluster::block_on;
+use super::{SourceArgs, describe, new_runtime, open, progress_printer, report_left_out, to_json};
+use crate::Outcome;
+use crate::client::OutputFormat;
+use bytes::Bytes;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Duration;
+use synod_backup::{Manifest, NewMember, Repository, Selection};
+use synod_jobs_placement::format_bytes;
+use synod_kv_runtime::{MemberConfig, MemberHandle, RestoreTarget};
+use synod_kv_state::{KeyRange, KeyValue};
+use synod_server::settings::Settings;
+use synod_supervisor::note;
+
+const MEMBER_NAME: &str = "verify";
+/// The member's address, which nothing listens on or dials.
+const PEER_URL: &str = "http://127.0.0.1:0";
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const PAGE_KEYS: usize = 1_000;
+const PAGE_BYTES: usize = 4 << 20;
+
+pub(super) fn run(source: &SourceArgs, selection: Selection<'_>, dir: Option<&Path>) -> Outcome {
+    let repository = open(&source.from, &source.key.key_file)?;
+    let manifest = repository.select(selection).map_err(|e| e.to_string())?;
+    let parent = dir.map_or_else(std::env::temp_dir, Path::to_path_buf);
+    let failed = |e: std::io::Error| format!("{}: {e}", parent.display());
+    std::fs::create_dir_all(&parent).map_err(failed)?;
+    check_space(&parent, &manifest)?;
+    let mut builder = tempfile::Builder::new();
+    builder.prefix("synod-verify-").permissions(PermissionsExt::from_mode(0o700));
+    let dir = builder.tempdir_in(&parent).map_err(failed)?;
+    note(&format!("verifying {} in {}", describe(&manifest), dir.path().display()));
+    restore_and_compare(&repository, &manifest, dir.path())?;
+    dir.close().map_err(failed)?;
+    report_left_out(&manifest);
+    match source.output {
+        OutputFormat::Json => {
+            println!("{}", serde_json::json!({ "backup": to_json(&manifest), "verified": true }));
+        }
+        OutputFormat::Text => println!(
+            "verified backup {}: the restored cluster has all {} keys and {} of objects",
+            manifest.id,
+            manifest.keys(),
+            format_bytes(manifest.blob_bytes)
+        ),
+    }
+    Ok(())
+}
+
+/// Refuses to take more than half of the free space, since the disk may be a running node's.
+fn check_space(dir: &Path, manifest: &Manifest) -> Outcome {
+    let disk = rustix::fs::statvfs(dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    let size = manifest.blob_bytes + manifest.cells.iter().map(|c| c.state.bytes).sum::<u64>();
+    if size > free / 2 {
+        return Err(format!(
+            "{} has {} free, and verifying this backup needs {}: choose another disk with --dir",
+            dir.display(),
+            format_bytes(free),
+            format_bytes(2 * size)
+        ));
+    }
+    Ok(())
+}
+
+fn member_config(data_dir: &Path) -> Outcome<MemberConfig> {
+    let mut settings = Settings {
+        name: MEMBER_NAME.into(),
+        data_dir: data_dir.to_owned(),
+        listen_peer_urls: PEER_URL.into(),
+        ..Settings::default()
+    };
+    settings.fill_derived();
+    let mut config = settings.host_config()?;
+    config.listen_peers.clear();
+    config.cell.leases_paused = true;
+    Ok(config)
+}
+
+/// Waits until every cell has elected its leader and serves reads.
+async fn wait_until_ready(main: &MemberHandle, manifest: &Manifest) -> Outcome {
+    for cell in &manifest.cells {
+        loop {
+            if let Some(member) = main.for_cell(cell.number)
+                && member.barrier().await.is_ok()
+            {
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+fn restore_and_compare(repository: &Repository, manifest: &Manifest, dir: &Path) -> Outcome {
+    let (config, progress) = (member_config(dir)?, progress_printer());
+    let name = MEMBER_NAME.to_owned();
+    let member = NewMember { data_dir: dir.to_owned(), members: vec![name.clone()], name };
+    let begin = || {
+        let MemberConfig { initial_cluster, token, protocol, .. } = &config;
+        RestoreTarget::create(dir, MEMBER_NAME, initial_cluster, token, *protocol)
+            .map_err(|e| e.to_string())
+    };
+    synod_backup::restore(repository, manifest, &member, begin, &progress)
+        .map_err(|e| e.to_string())?;
+    let runtime = new_runtime()?;
+    let started = block_on(&runtime, START_TIMEOUT, async {
+        let main = synod_kv_runtime::start(config).await.map_err(|e| e.to_string())?;
+        wait_until_ready(&main, manifest).await.map(|()| main)
+    });
+    let main = started.map_err(|e| format!("the restored cluster does not start: {e}"))?;
+    let page = |cell: u32, from: Bytes| -> Outcome<Vec<KeyValue>> {
+        let member = main.for_cell(cell).ok_or("the cell has stopped")?;
+        let rest = KeyRange { key: from, end: Bytes::from_static(b"\0") };
+        member.published().page(&rest, PAGE_KEYS, PAGE_BYTES).map_err(|e| e.to_string())
+    };
+    let compared = synod_backup::compare(repository, manifest, dir, &page, &progress);
+    for cell in main.all_cells().iter().rev() {
+        cell.stop();
+        let _ = block_on(&runtime, STOP_TIMEOUT, cell.stopped());
+    }
+    compared.map_err(|e| e.to_string())
+}

@@ -1,0 +1,49 @@
+//! Warns about backups that are missing, too old or failing.
+
+use crate::diagnosis::{Warning, reporting};
+use crate::signals::Node;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// A problem with the cluster's backups, as one node sees it.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum BackupProblem {
+    /// The cluster is older than `backup-max-age-s`, and has never been backed up.
+    Missing,
+    /// The last good backup is older than `backup-max-age-s`.
+    TooOld {
+        /// The backup's ID, which begins with its time.
+        id: String,
+    },
+    /// The last scheduled run of a subcommand of `synod backup` failed.
+    Failed {
+        /// The subcommand.
+        step: String,
+        /// The node that ran it.
+        node: String,
+    },
+}
+
+/// Returns one warning for each problem, however many nodes see it.
+pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
+    let problems: BTreeSet<&BackupProblem> =
+        reporting(nodes).flat_map(|(_, signals)| &signals.backups).collect();
+    let describe = |problem: &BackupProblem| match problem {
+        BackupProblem::Missing => Warning {
+            what: "The cluster has no backup".into(),
+            remedy: "run `synod backup create`, or schedule it with the setting backup-to; \
+                     backup-max-age-s = 0 turns this warning off"
+                .into(),
+        },
+        BackupProblem::TooOld { id } => Warning {
+            what: format!("The last good backup, {id}, is older than backup-max-age-s"),
+            remedy: "run `synod backup create`, and check what is meant to run it".into(),
+        },
+        BackupProblem::Failed { step, node } => Warning {
+            what: format!("The scheduled `synod backup {step}` failed at {node}"),
+            remedy: format!("the log of {node} has the reason"),
+        },
+    };
+    problems.into_iter().map(describe).collect()
+}

@@ -1,0 +1,307 @@
+//! Runs `synod backup create`, `prune` and `verify` on the schedule in this node's settings.
+//!
+//! The target and the key file are settings, not keys, so nobody can redirect backups through the API,
+//! and a restored copy of the cluster does not write to the original's target. The nodes that have the
+//! settings take turns through a key that is bound to a session. Each step is a child process, which
+//! keeps its memory and its failures away from the node.
+
+use super::status::read_key;
+use crate::Outcome;
+use crate::security::certificates::own_address;
+use crate::settings::Settings;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+use synod_client::{Access, Change, Client, Condition, SessionOptions};
+use synod_http::{InProcess, ListenConfig};
+use synod_jobs::{Cron, now_ms};
+use synod_kv_runtime::MemberHandle;
+use tokio::process::Command;
+
+/// The key of the [`Runs`].
+pub(super) const RUNS_KEY: &str = "synod/backup/runs";
+/// Exists while a node runs a step, and holds its name.
+const RUNNING_KEY: &str = "synod/backup/running";
+/// The directory of the temporary cluster, in the data directory.
+const VERIFY_DIR: &str = "backup-verify";
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after the cluster could not be read or written.
+const ERROR_PAUSE: Duration = Duration::from_secs(10);
+/// A failed backup is repeated after this long, unless the next one is due earlier, ms.
+const RETRY_DELAY_MS: u64 = 15 * 60_000;
+/// The node at which a step failed gives the others this head start, ms.
+const HEAD_START_MS: u64 = 5_000;
+/// The niceness of a step's process.
+const NICENESS: i32 = 10;
+/// How much of a step's output is logged.
+const OUTPUT_BYTES_MAX: usize = 2 << 10;
+
+/// A subcommand of `synod backup` that runs on a schedule.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Step {
+    Create,
+    Prune,
+    Verify,
+}
+
+impl Step {
+    pub fn name(self) -> &'static str {
+        match self {
+            Step::Create => "create",
+            Step::Prune => "prune",
+            Step::Verify => "verify",
+        }
+    }
+
+    /// Returns the steps that a node runs, in the order of their priority.
+    pub fn configured(settings: &Settings) -> Vec<Step> {
+        let all = [
+            (Step::Prune, settings.backup_keep.value().is_some()),
+            (Step::Verify, settings.backup_verify_schedule.value().is_some()),
+            (Step::Create, true),
+        ];
+        let set = all.into_iter().filter(|(_, is_set)| *is_set && !settings.backup_to.is_empty());
+        set.map(|(step, _)| step).collect()
+    }
+}
+
+/// The last finished run of a step.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Run {
+    pub node: String,
+    /// When it began, in Unix ms.
+    pub began_ms: u64,
+    /// When it ended, in Unix ms.
+    pub ended_ms: u64,
+    pub failed: bool,
+}
+
+/// The last runs by the names of their steps.
+pub(super) type Runs = BTreeMap<String, Run>;
+
+/// Returns when a step is due at this node, if ever. A step that has never run is due at once, so
+/// that wrong settings show when they are made. Times that pass during a run are skipped.
+fn due_ms(step: Step, runs: &Runs, settings: &Settings) -> Option<u64> {
+    let backup = runs.get(Step::Create.name());
+    let Some(last) = runs.get(step.name()) else {
+        let is_ready = match step {
+            Step::Create => true,
+            Step::Prune => backup.is_some(),
+            Step::Verify => backup.is_some_and(|backup| !backup.failed),
+        };
+        return is_ready.then_some(0);
+    };
+    let next = |cron: &Cron| cron.next_after(last.ended_ms);
+    let due = match step {
+        Step::Create => {
+            let scheduled = settings.backup_schedule.value().as_ref().and_then(next);
+            let retry = last.failed.then(|| last.ended_ms.saturating_add(RETRY_DELAY_MS));
+            scheduled.into_iter().chain(retry).min()
+        }
+        Step::Prune => backup.map(|backup| backup.ended_ms).filter(|ended| *ended > last.ended_ms),
+        Step::Verify => settings.backup_verify_schedule.value().as_ref().and_then(next),
+    };
+    let has_failed_here = last.failed && last.node == settings.name;
+    due.map(|due| due.saturating_add(if has_failed_here { HEAD_START_MS } else { 0 }))
+}
+
+/// Checks that the settings for backups fit together.
+pub(crate) fn validate(settings: &Settings) -> Outcome {
+    let has_key = !settings.backup_key_file.as_os_str().is_empty();
+    let has_schedule = settings.backup_schedule.value().is_some();
+    let has_other =
+ settings.backup_keep.value().is_some() || settings.backup_verify_schedule.value().is_some();
+    if settings.backup_to.is_empty() && (has_schedule || has_other) {
+        return Err("backup-schedule, backup-keep and backup-verify-schedule need backup-to".into());
+    }
+    if !(settings.backup_to.is_empty() || has_key && has_schedule) {
+        return Err("backup-to needs backup-schedule, and a backup-key-file from `synod backup key`"
+            .into());
+    }
+    Ok(())
+}
+
+struct Scheduler {
+    settings: Settings,
+    handle: MemberHandle,
+    access: Access,
+    program: PathBuf,
+    /// This node's client URL.
+    endpoint: String,
+}
+
+/// Starts running the schedule, if this node has one.
+pub(crate) fn start(
+    settings: &Settings,
+    handle: &MemberHandle,
+    listening: &[ListenConfig],
+    in_process: InProcess,
+) -> Outcome {
+    if settings.backup_to.is_empty() {
+        return Ok(());
+    }
+    let own = listening.first().ok_or("backup-to needs a TCP address in listen-client-urls")?;
+    let scheduler = Scheduler {
+        settings: settings.clone(),
+        handle: handle.clone(),
+        access: Access::default().with_inside(move || in_process.connect()),
+        program: std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?,
+        endpoint: own_address(settings, own),
+    };
+    tokio::spawn(async move {
+        // A node that was killed during a verification has left its copy of the data.
+        scheduler.remove_verify_dir().await;
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if let Err(error) = scheduler.run_due_step().await {
+                tracing::warn!(error, "cannot coordinate the scheduled backups");
+                tokio::time::sleep(ERROR_PAUSE).await;
+            }
+        }
+    });
+    Ok(())
+}
+
+impl Scheduler {
+    async fn run_due_step(&self) -> Outcome {
+        let stored = read_key(&self.handle, RUNS_KEY).unwrap_or_default();
+        let mut runs: Runs = serde_json::from_slice(&stored.value).unwrap_or_default();
+        let is_due =
+            |step: &Step| due_ms(*step, &runs, &self.settings).is_some_and(|due| due <= now_ms());
+        let Some(step) = Step::configured(&self.settings).into_iter().find(is_due) else {
+            return Ok(());
+        };
+        if self.handle.leader().is_none() || read_key(&self.handle, RUNNING_KEY).is_some() {
+            return Ok(());
+        }
+        let (node, message) = (&self.settings.name, |e: synod_client::Error| e.to_string());
+        let client = Client::connect_as([&self.endpoint], &self.access).await.map_err(message)?;
+        let options = SessionOptions::named(&format!("backups at {node}"));
+        let session = client.open_session(options).await.map_err(message)?;
+        let unchanged = Condition::Modified(RUNS_KEY.into(), stored.mod_revision);
+        let conditions = vec![unchanged.clone(), Condition::Created(RUNNING_KEY.into(), 0)];
+        let claim = Change::Put(RUNNING_KEY.into(), node.clone().into(), session.id());
+        if client.write_if(conditions, vec![claim], None).await.map_err(message)?.is_some() {
+            let run = self.run(step).await;
+            runs.insert(step.name().into(), run);
+            let json = serde_json::to_vec(&runs).map_err(|e| e.to_string())?;
+            let record = Change::Put(RUNS_KEY.into(), json.into(), 0);
+            client.write_if(vec![unchanged], vec![record], None).await.map_err(message)?;
+        }
+        session.close().await.map_err(message)
+    }
+
+    async fn run(&self, step: Step) -> Run {
+        let (task, began_ms) = (step.name(), now_ms());
+        tracing::info!(task, "running a scheduled step of synod backup");
+        let done = self.execute(step).await;
+        self.remove_verify_dir().await;
+        let ended_ms = now_ms();
+        let took_ms = ended_ms.saturating_sub(began_ms);
+        match &done {
+            Ok(output) => {
+                tracing::info!(task, took_ms, output, "a scheduled step of synod backup succeeded");
+            }
+            Err(error) => {
+                tracing::error!(task, took_ms, error, "a scheduled step of synod backup failed");
+            }
+        }
+        Run { node: self.settings.name.clone(), began_ms, ended_ms, failed: done.is_err() }
+    }
+
+    fn command(&self, step: Step) -> Command {
+        let Settings { backup_to, backup_key_file, cluster_file, data_dir, .. } = &self.settings;
+        let cluster = format!("{:016x}", self.handle.cluster_id());
+        let mut command = Command::new(&self.program);
+        // The program acts as etcd if it is called by that name.
+        command.arg0("synod").args(["backup", step.name(), "--key-file"]).arg(backup_key_file);
+        if step == Step::Create {
+            command.arg("--to").arg(backup_to).arg("--endpoints").arg(&self.endpoint);
+            if !cluster_file.as_os_str().is_empty() && self.endpoint.starts_with("https://") {
+                command.arg("--cluster-file").arg(cluster_file);
+            }
+        } else {
+            command.arg("--from").arg(backup_to).arg("--cluster").arg(cluster);
+        }
+        if step == Step::Prune {
+            command.arg("--keep").arg(self.settings.backup_keep.text());
+        } else if step == Step::Verify {
+            command.arg("--dir").arg(data_dir.join(VERIFY_DIR));
+        }
+        command
+    }
+
+    /// Runs a step's command, and returns what it printed.
+    async fn execute(&self, step: Step) -> Outcome<String> {
+        let mut command = self.command(step);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let child = command.kill_on_drop(true).spawn();
+        let child = child.map_err(|e| format!("cannot run {}: {e}", self.program.display()))?;
+        if let Some(pid) = child.id().and_then(|id| rustix::process::Pid::from_raw(id as i32)) {
+            let _ = rustix::process::setpriority_process(Some(pid), NICENESS);
+        }
+        let output = child.wait_with_output().await.map_err(|e| e.to_string())?;
+        let text = |bytes: &[u8]| {
+            let tail = &bytes[bytes.len().saturating_sub(OUTPUT_BYTES_MAX)..];
+            String::from_utf8_lossy(tail).trim().to_owned()
+        };
+        if output.status.success() {
+            Ok(text(&output.stdout))
+        } else {
+            Err(format!("{}: {}", output.status, text(&output.stderr)))
+        }
+    }
+
+    async fn remove_verify_dir(&self) {
+        let dir = self.settings.data_dir.join(VERIFY_DIR);
+        let _ = tokio::task::spawn_blocking(move || std::fs::remove_dir_all(dir)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR_MS: u64 = 3_600_000;
+
+    fn settings() -> Settings {
+        Settings {
+            name: "a".into(),
+            backup_to: "/backups".into(),
+            backup_key_file: "key".into(),
+            backup_schedule: "0 3 * * *".parse().expect("a schedule"),
+            backup_keep: "last=1".parse().expect("a rule"),
+            backup_verify_schedule: "0 5 * * *".parse().expect("a schedule"),
+            ..Settings::default()
+        }
+    }
+
+    #[test]
+    fn steps_run_at_once_and_then_follow_their_schedules() {
+        let (settings, mut runs) = (settings(), Runs::new());
+        let mut after = |step: Step, hour: u64, node: &str, failed: bool| {
+            let run = Run { node: node.into(), began_ms: 0, ended_ms: hour * HOUR_MS, failed };
+            runs.insert(step.name().into(), run);
+            [Step::Create, Step::Prune, Step::Verify].map(|step| due_ms(step, &runs, &settings))
+        };
+        let (hours, retry) = (|hours: u64| Some(hours * HOUR_MS), HOUR_MS + RETRY_DELAY_MS);
+        assert_eq!(after(Step::Create, 1, "b", true), [Some(retry), Some(0), None]);
+        assert_eq!(after(Step::Create, 1, "a", true)[0], Some(retry + HEAD_START_MS));
+        assert_eq!(after(Step::Create, 1, "a", false), [hours(3), Some(0), Some(0)]);
+        after(Step::Prune, 2, "a", false);
+        assert_eq!(after(Step::Verify, 2, "a", false), [hours(3), None, hours(5)]);
+        assert_eq!(after(Step::Create, 4, "b", false), [hours(27), hours(4), hours(5)]);
+        assert_eq!(due_ms(Step::Create, &Runs::new(), &settings), Some(0));
+    }
+
+    #[test]
+    fn settings_that_would_be_ignored_are_refused() {
+        assert!(validate(&settings()).is_ok() && validate(&Settings::default()).is_ok());
+        assert!(validate(&Settings { backup_to: String::new(), ..settings() }).is_err());
+        assert!(validate(&Settings { backup_key_file: PathBuf::new(), ..settings() }).is_err());
+        assert!(validate(&Settings { backup_schedule: Default::default(), ..settings() }).is_err());
+    }
+}

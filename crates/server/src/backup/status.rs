@@ -1,0 +1,110 @@
+//! The state of the cluster's backups, from this node's replica: metrics, and signals for the
+//! diagnosis.
+
+use super::schedule::{RUNS_KEY, Runs, Step};
+use crate::settings::Settings;
+use serde::de::DeserializeOwned;
+use std::time::UNIX_EPOCH;
+use synod_backup::status::{LAST_BACKUP_KEY, LastBackup};
+use synod_diagnose::BackupProblem;
+use synod_jobs::now_ms;
+use synod_kv_coordination::txn::single_key;
+use synod_kv_runtime::MemberHandle;
+use synod_kv_state::KeyValue;
+use synod_metrics::{Family, MetricsPage, gauge};
+
+/// The metrics of backups.
+pub const METRICS: &[Family] = &[
+    gauge(
+        "synod_backup_last_success_timestamp_seconds",
+        "When the cluster's last good backup began, as Unix time.",
+    ),
+    gauge("synod_backup_max_age_seconds", "The setting backup-max-age-s; absent if it is 0."),
+    gauge("synod_backup_duration_seconds", "How long the last good backup took."),
+    gauge("synod_backup_added_bytes", "What the last good backup added to its target."),
+    gauge("synod_backup_volumes_left_out", "Volumes that the last good backup does not hold."),
+    gauge(
+        "synod_backup_step_failed",
+        "Whether the last scheduled run of a step failed: create, prune or verify.",
+    ),
+    gauge(
+        "synod_backup_step_timestamp_seconds",
+        "When the last scheduled run of a step began, as Unix time.",
+    ),
+];
+
+/// Reads a key from this node's replica.
+pub(super) fn read_key(handle: &MemberHandle, key: &'static str) -> Option<KeyValue> {
+    handle.published().page(&single_key(key), 1, usize::MAX).ok()?.pop()
+}
+
+fn read_record<T: DeserializeOwned>(handle: &MemberHandle, key: &'static str) -> Option<T> {
+    serde_json::from_slice(&read_key(handle, key)?.value).ok()
+}
+
+/// This node's view of the backups.
+#[derive(Clone)]
+pub(crate) struct BackupStatus {
+    handle: MemberHandle,
+    max_age_s: u64,
+    /// The steps that this node runs. The records of others may be left from an earlier schedule.
+    steps: Vec<Step>,
+    /// When this member was created, in Unix ms. A new cluster is not expected to have a backup.
+    created_ms: u64,
+}
+
+impl BackupStatus {
+    pub fn new(settings: &Settings, handle: &MemberHandle) -> BackupStatus {
+        let identity = settings.data_dir.join("member.json").metadata();
+        let created = identity.and_then(|file| file.modified()).ok();
+        let created = created.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        BackupStatus {
+            handle: handle.clone(),
+            max_age_s: settings.backup_max_age_s,
+            steps: Step::configured(settings),
+            created_ms: created.map_or_else(now_ms, |since| since.as_millis() as u64),
+        }
+    }
+
+    /// Returns the last runs of this node's steps.
+    fn runs(&self) -> Runs {
+        let mut runs: Runs = read_record(&self.handle, RUNS_KEY).unwrap_or_default();
+        runs.retain(|name, _| self.steps.iter().any(|step| step.name() == name));
+        runs
+    }
+
+    /// Returns what `synod doctor` warns about.
+    pub fn problems(&self) -> Vec<BackupProblem> {
+        let failed = self.runs().into_iter().filter(|(_, run)| run.failed);
+        let mut problems: Vec<BackupProblem> =
+            failed.map(|(step, run)| BackupProblem::Failed { step, node: run.node }).collect();
+        let last: Option<LastBackup> = read_record(&self.handle, LAST_BACKUP_KEY);
+        let since_ms = last.as_ref().map_or(self.created_ms, |last| last.began_ms);
+        if self.max_age_s > 0 && now_ms().saturating_sub(since_ms) / 1_000 > self.max_age_s {
+            problems
+                .push(last.map_or(BackupProblem::Missing, |l| BackupProblem::TooOld { id: l.id }));
+        }
+        problems
+    }
+
+    pub fn write_metrics(&self, page: &mut MetricsPage) {
+        page.describe(METRICS);
+        if let Some(last) = read_record::<LastBackup>(&self.handle, LAST_BACKUP_KEY) {
+            page.scalar("synod_backup_last_success_timestamp_seconds", last.began_ms / 1_000);
+            if self.max_age_s > 0 {
+                page.scalar("synod_backup_max_age_seconds", self.max_age_s);
+            }
+            page.scalar("synod_backup_duration_seconds", last.took_ms as f64 / 1e3);
+            page.scalar("synod_backup_added_bytes", last.added_bytes);
+            page.scalar("synod_backup_volumes_left_out", last.volumes_left_out.len());
+        }
+        let runs = self.runs();
+        if !runs.is_empty() {
+            let labelled = || runs.iter().map(|(step, run)| (format!("step=\"{step}\""), run));
+            let failed = labelled().map(|(labels, run)| (labels, u8::from(run.failed)));
+            page.samples("synod_backup_step_failed", failed);
+            let began = labelled().map(|(labels, run)| (labels, run.began_ms / 1_000));
+            page.samples("synod_backup_step_timestamp_seconds", began);
+        }
+    }
+}
