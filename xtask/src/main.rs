@@ -56,6 +56,8 @@ cargo xtask <command>
   compare outages  measure what clients of the load balancer see when an instance fails; writes docs/internals/performance.md
   compare protocols  measure the three protocols in one run; writes docs/internals/protocols.md
   compare proxies  measure the load balancer beside HAProxy and nginx; writes docs/internals/performance.md
+  compare restic [--nodes N --keys N --objects N --mib N --seconds S]
+                   measure backups beside restic; without options, writes docs/internals/performance.md
   compare sizes [ROW...]  measure what ten times the size costs beside etcd; writes docs/internals/performance.md
   compare series   measure monitoring beside Prometheus and VictoriaMetrics; writes docs/internals/performance.md
   compare takeover  move a million keys from etcd and back, beside etcdutl; writes docs/internals/performance.md
@@ -95,6 +97,7 @@ fn main() -> ExitCode {
         ["compare", "objects"] => compare::objects(&root()),
         ["compare", "outages"] => compare::outages(&root()),
         ["compare", "proxies"] => compare::proxies(&root()),
+        ["compare", "restic", rest @ ..] => compare::restic(&root(), rest),
         ["compare", "series"] => compare::series(&root()),
         ["compare", "sizes", rows @ ..] => compare::sizes(&root(), rows),
         ["compare", "takeover"] => compare::takeover(&root()),

@@ -202,6 +202,14 @@ fn conda(dir: &Path, name: &str, packages: &[&str]) -> Result<(), String> {
     std::fs::write(&stamp, wanted).map_err(|e| format!("cannot write {}: {e}", stamp.display()))
 }
 
+/// Fetches restic if it is missing, and returns its path.
+pub fn restic(root: &Path) -> Result<PathBuf, String> {
+    let dir = dir(root);
+    std::fs::create_dir_all(&dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
+    debian(&dir, "restic", "0.14.")?;
+    Ok(dir.join("deb/restic/usr/bin/restic"))
+}
+
 /// Fetches the reference ZooKeeper if it is missing, and returns its classpath.
 pub fn reference_zookeeper(root: &Path) -> Result<String, String> {
     maven(&dir(root), "zookeeper", &REFERENCE_ZOOKEEPER)?;
