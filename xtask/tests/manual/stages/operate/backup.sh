@@ -21,6 +21,10 @@ rm -r /var/lib/synod
 ## file /etc/synod/synod.toml: name = "t1"
 ## after: systemctl enable
 eventually 'synod get greeting --endpoints 10.0.0.4:2379 | grep hello'
+export SYNOD_ENDPOINTS=10.0.0.4:2379
+## after: backup recover
+synod get greeting | grep hello
+export SYNOD_ENDPOINTS=10.0.0.1:2379
 systemctl stop synod
 rm -r /var/lib/synod
 ## before: snapshot save backup.db
