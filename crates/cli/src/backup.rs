@@ -218,11 +218,13 @@ fn to_json(manifest: &Manifest) -> serde_json::Value {
 
 /// Names every volume that a backup does not hold.
 fn report_left_out(manifest: &Manifest) {
-    for volumes in &manifest.volumes {
-        if let Some(reason) = volumes.left_out() {
-            let names = volumes.labels().join(", ");
-            note(&printable(&format!("warning: volume {names} is not in the backup: {reason}")));
-        }
+    manifest.volumes.iter().for_each(warn_if_left_out);
+}
+
+fn warn_if_left_out(volumes: &synod_backup::InstanceVolumes) {
+    if let Some(reason) = volumes.left_out() {
+        let names = volumes.labels().join(", ");
+        note(&printable(&format!("warning: volume {names} is not in the backup: {reason}")));
     }
 }
 
