@@ -195,7 +195,7 @@ pub(super) fn dump_all(
                 "service {service} names no dump command in {DUMP_VARIABLE}"
             )),
             Some(command) => {
-                let dumped = match RemoteCommand::start(connect, &view, (&service, instance), command) {
+                let dumped = match RemoteCommand::start(connect, &view, (service.as_str(), instance), command) {
                     Ok(running) => running.dump(repository, progress)?,
                     Err(reason) => Err(reason),
                 };

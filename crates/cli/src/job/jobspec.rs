@@ -165,8 +165,17 @@ fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<
         false => Job { name, ..Job::default() },
     };
     let mut groups = 0;
-    let known =
-        ["type", "priority", "queue", "strategy", "kind", "constraint", "affinity", "group"];
+    let known = [
+        "type",
+        "application",
+        "priority",
+        "queue",
+        "strategy",
+        "kind",
+        "constraint",
+        "affinity",
+        "group",
+    ];
     for structure in block.body {
         match &structure {
             Structure::Attribute(a) => match a.key() {
@@ -182,6 +191,7 @@ fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<
                 "priority" => {
                     job.priority = number(a).map_err(|reason| format!("{reason}, 0 to 100"))?;
                 }
+                "application" => job.set_application(&text(a)?),
                 "queue" => job.queue = text(a)?,
                 "strategy" => job.preferences.strategy = strategy(&text(a)?)?,
                 "kind" => job.preferences.kind = text(a)?,
