@@ -1,5 +1,8 @@
 //! The backup drill: a busy cluster is backed up, destroyed, and restored under other names.
 
+mod drill;
+mod operations;
+
 use crate::common::shell::{foreground_command, text};
 use crate::common::{Cluster, block_on, free_ports, zookeeper};
 use crate::restore::{parts, upload_in_parts};

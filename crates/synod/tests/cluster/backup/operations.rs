@@ -1,0 +1,240 @@
+//! Schedules, warnings, volumes, and the recovery of parts into a running cluster.
+
+use super::{Site, json, synod};
+use crate::common::Cluster;
+use crate::common::http::http;
+use crate::common::shell::{self, fails_with, succeeds, text, try_synod};
+use crate::storage_client::{Reply, Storage, WITHIN};
+use serde_json::Value;
+use std::path::PathBuf;
+use synod_testkit::wait_for;
+
+/// A key file and a directory for backups.
+struct Target {
+    dir: tempfile::TempDir,
+    key: String,
+    path: String,
+}
+
+impl Target {
+    fn new() -> Target {
+        let dir = tempfile::tempdir().expect("a directory");
+        let [key, path] = ["key", "backups"].map(|name| dir.path().join(name).display().to_string());
+        synod(&[], &["backup", "key", &key]).expect("a key");
+        Target { dir, key, path }
+    }
+
+    /// Runs a subcommand of `synod backup`, and returns its lines of JSON.
+    fn run(&self, at: &str, line: &str) -> Result<Vec<Value>, String> {
+        let flag = if line == "create" { "--to" } else { "--from" };
+        let rest = [flag, &self.path, "--key-file", &self.key, "-o", "json"];
+        let args: Vec<&str> = ["backup"].into_iter().chain(line.split(' ')).chain(rest).collect();
+        let output = synod(&[("SYNOD_ENDPOINTS", at)], &args)?;
+        Ok(output.lines().map(|line| json(Ok(line.to_owned()))).collect())
+    }
+
+    /// Returns the numbers `recovered`, `existing` and `skipped` of each kind.
+    #[track_caller]
+    fn recover(&self, at: &str, flags: &str) -> Vec<[u64; 3]> {
+        let lines = self.run(at, &format!("recover {flags}")).expect("a recovery");
+        let count = |line: &Value, name: &str| line[name].as_u64().expect("a number");
+        let counts = |line: &Value| ["recovered", "existing", "skipped"].map(|n| count(line, n));
+        lines.iter().map(counts).collect()
+    }
+
+    #[track_caller]
+    fn assert_fails(&self, at: &str, line: &str, wanted: &str) {
+        let result = self.run(at, line);
+        assert!(result.as_ref().is_err_and(|e| e.contains(wanted)), "{line}: {result:?}");
+    }
+}
+
+fn wait_for_text(what: &str, wanted: &str, read: impl Fn() -> String) {
+    wait_for(what, WITHIN, || {
+        let found = read();
+        if found.contains(wanted) { Ok(()) } else { Err(found) }
+    });
+}
+
+fn doctor(at: &str) -> String {
+    text(&shell::run(at, &["doctor"]).stdout)
+}
+
+fn value(at: &str, key: &str) -> String {
+    succeeds(at, "get --print-value-only", &[key]).trim().to_owned()
+}
+
+#[test]
+fn doctor_warns_about_a_missing_or_old_backup() {
+    let (target, cluster) = (Target::new(), Cluster::with_settings(1, &["--backup-max-age-s", "1"]));
+    let at = cluster.endpoints();
+    wait_for_text("a warning", "The cluster has no backup", || doctor(&at));
+    let backup = target.run(&at, "create").expect("a backup").remove(0);
+    let id = backup["id"].as_str().expect("an ID");
+    wait_for_text("a warning", &format!("The last good backup, {id}, is older"), || doctor(&at));
+    let (_, metrics) = http(&at, "GET", "/metrics", "");
+    for line in ["synod_backup_last_success_timestamp_seconds 1", "synod_backup_max_age_seconds 1\n"] {
+        assert!(metrics.contains(&format!("\n{line}")), "{metrics}");
+    }
+}
+
+#[test]
+fn cluster_backs_up_prunes_and_verifies_on_a_schedule_while_a_node_dies() {
+    let target = Target::new();
+    let settings = [
+        ["--backup-to", &target.path],
+        ["--backup-key-file", &target.key],
+        ["--backup-schedule", "@every 2s"],
+        ["--backup-keep", "last=2"],
+        ["--backup-verify-schedule", "@every 5s"],
+    ];
+    let mut cluster = Cluster::with_settings(3, &settings.concat());
+    let (at, survivor) = (cluster.endpoints(), cluster.endpoint(2));
+    let metrics = || http(&survivor, "GET", "/metrics", "").1;
+    for step in ["create", "prune", "verify"] {
+        wait_for_text(step, &format!("synod_backup_step_failed{{step=\"{step}\"}} 0"), metrics);
+    }
+    let ids = || -> Reply {
+        let all = target.run(&at, "list")?;
+        Ok(all.iter().filter_map(|backup| backup["id"].as_str()).collect::<Vec<_>>().join(" "))
+    };
+    let first = wait_for("a list", WITHIN, ids).split(' ').next().expect("an ID").to_owned();
+    wait_for("the first backup to be pruned", WITHIN, || {
+        ids().and_then(|ids| if ids.contains(&first) { Err(ids) } else { Ok(()) })
+    });
+
+    cluster.kill(0);
+    wait_for("a write", WITHIN, || try_synod(&survivor, "put late value", &[]));
+    wait_for("a backup with the late key", WITHIN, || target.run(&survivor, "recover --prefix late"));
+
+    std::fs::remove_file(&target.key).expect("the key file exists");
+    wait_for_text("a failure", "synod_backup_step_failed{step=\"create\"} 1", metrics);
+    wait_for_text("a warning", "The scheduled `synod backup create` failed", || doctor(&survivor));
+    assert!((1..3).any(|i| cluster.log(i).contains("cannot read")), "{}", cluster.log(2));
+}
+
+#[test]
+fn prefix_and_cell_are_recovered_without_overwriting() {
+    let (target, cluster) = (Target::new(), Cluster::start(1));
+    let at = cluster.endpoints();
+    succeeds(&at, "cell create orders --prefix /app/orders/", &[]);
+    for key in ["/app/a", "/app/b", "/app/orders/1", "/other"] {
+        succeeds(&at, "put", &[key, "old"]);
+    }
+    succeeds(&at, "bench put --fill --keys 250", &[]);
+    succeeds(&at, "file set config old", &[]);
+    target.run(&at, "create").expect("a backup");
+    assert_eq!(target.run(&at, "verify").expect("it is good")[0]["verified"], true);
+    for line in ["del /app/a", "del /app/orders/1", "del /other", "put /app/b new", "put /app/c new"] {
+        succeeds(&at, line, &[]);
+    }
+
+    assert_eq!(target.recover(&at, "--prefix /app/"), [[2, 1, 0]]);
+    let values = || ["/app/a", "/app/b", "/app/c", "/app/orders/1"].map(|key| value(&at, key));
+    assert_eq!(values(), ["old", "new", "new", "old"]);
+    fails_with(&at, "get /other", &[], "there is no key");
+    succeeds(&at, "put /app/orders/1 new", &[]);
+    assert_eq!(target.recover(&at, "--cell orders --replace"), [[1, 0, 0]]);
+    assert_eq!(values(), ["old", "new", "new", "old"]);
+    let [recovered, existing, skipped] = target.recover(&at, "--cell main")[0];
+    assert!(recovered == 1 && existing == 252 && skipped > 0, "{recovered} {existing} {skipped}");
+
+    target.assert_fails(&at, "recover --prefix synod/", "belong to a lease or to Synod itself");
+    target.assert_fails(&at, "recover --cell nowhere", "the backup has no cell");
+    let other = Cluster::start(1);
+    target.assert_fails(&other.endpoints(), "recover --prefix /app/", "there is no cell \"orders\"");
+    fails_with(&other.endpoints(), "get /app/a", &[], "there is no key");
+}
+
+#[test]
+fn bucket_is_recovered_with_its_tags_and_large_objects() {
+    let (target, site) = (Target::new(), Site::start(Cluster::prepare(1, &[])));
+    let (at, storage) = (&site.endpoints, Storage::new(&site.s3, &site.key_pair()));
+    let large: String = (0..2_500_000).map(|n| n.to_string() + " ").collect();
+    let objects = [("a b+ü", "old"), ("changed", "old"), ("empty", ""), ("large", large.as_str())];
+    storage.put("/docs", "").expect("a bucket");
+    for (name, content) in objects {
+        storage.put(&format!("/docs/{name}"), content).expect("a write");
+    }
+    let tags = "<Tagging><TagSet><Tag><Key>k</Key><Value>v w</Value></Tag></TagSet></Tagging>";
+    storage.s3("PUT", "/docs/large", &[("tagging", "")], tags).expect("tags");
+    target.run(at, "create").expect("a backup");
+    for name in ["a b+ü", "empty", "large"] {
+        storage.s3("DELETE", &format!("/docs/{name}"), &[], "").expect("a deletion");
+    }
+    storage.put("/docs/changed", "new").expect("a write");
+
+    assert_eq!(target.recover(at, "--bucket docs"), [[3, 1, 0]]);
+    assert_eq!(storage.get("/docs/changed").as_deref(), Ok("new"));
+    assert_eq!(target.recover(at, "--bucket docs --replace"), [[4, 0, 0]]);
+    assert_eq!(target.recover(at, "--bucket docs --into copy"), [[4, 0, 0]]);
+    for bucket in ["docs", "copy"] {
+        for (name, content) in objects {
+            let found = storage.get(&format!("/{bucket}/{name}"));
+            assert!(found.as_deref() == Ok(content), "{bucket}/{name} differs");
+        }
+        let tags = storage.s3("GET", &format!("/{bucket}/large"), &[("tagging", "")], "");
+        assert!(tags.as_ref().is_ok_and(|tags| tags.contains(">v w<")), "{tags:?}");
+    }
+    target.assert_fails(at, "recover --bucket other", "the backup has no bucket");
+}
+
+/// Returns the file in the volume `shop-data`.
+fn volume_file(cluster: &Cluster) -> PathBuf {
+    let mut volumes = std::fs::read_dir(cluster.nodes[0].dir.join("jobs/volumes")).expect("volumes");
+    let name = |entry: &std::fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
+    let volume = volumes.find_map(|entry| entry.ok().filter(|e| name(e).starts_with("shop-data.")));
+    volume.expect("the volume exists").path().join("data/rows")
+}
+
+#[test]
+fn volumes_are_dumped_or_named_and_an_application_is_recovered() {
+    let (target, cluster) = (Target::new(), Cluster::with_settings(1, &["--jobs", "true"]));
+    let (at, broken) = (cluster.endpoints(), target.dir.path().join("broken"));
+    let small = "--application shop --no-port --cores 0.01 --memory 64MiB";
+    let dump = format!(
+        "--env=SYNOD_BACKUP_DUMP=test ! -e {} || {{ echo no way >&2; exit 3; }}; cat data/rows",
+        broken.display()
+    );
+    let commands = [&dump, "--env=SYNOD_BACKUP_RESTORE=cat >data/rows", "--command", "sleep", "600"];
+    succeeds(&at, &format!("deploy db {small} --volume shop-data:data"), &commands);
+    succeeds(&at, &format!("deploy cache {small} --volume shop-cache --command sleep 600"), &[]);
+    succeeds(&at, "route set shop.example shop-cache", &[]);
+    let rows: String = (0..500_000).map(|n| n.to_string() + "\n").collect();
+    std::fs::write(volume_file(&cluster), &rows).expect("a write");
+    let has_rows = || std::fs::read_to_string(volume_file(&cluster)).is_ok_and(|found| found == rows);
+
+    let create = ["backup", "create", "--to", &target.path, "--key-file", &target.key];
+    let output = shell::run(&at, &create);
+    let printed = text(&output.stdout) + &text(&output.stderr);
+    assert!(output.status.success() && printed.contains("dumped: shop-data/0"), "{printed}");
+    assert!(printed.contains("volume shop-cache/0 is not in the backup: service"), "{printed}");
+    let good = target.run(&at, "list").expect("a list").remove(0);
+    let (id, recorded) = (good["id"].as_str().expect("an ID"), value(&at, "synod/backup/last"));
+    assert!(recorded.contains(id), "{recorded}");
+    std::fs::write(&broken, "").expect("a write");
+    target.assert_fails(&at, "create", "exit code 3: no way");
+    assert_eq!(value(&at, "synod/backup/last"), recorded);
+    assert_eq!(target.run(&at, "prune --keep last=1").expect("a report")[0]["kept"][0], id);
+
+    std::fs::write(volume_file(&cluster), "newer").expect("a write");
+    assert_eq!(target.recover(&at, &format!("--volumes --backup {id}")), [[0, 1, 0]]);
+    assert!(!has_rows());
+    let replaced = target.recover(&at, &format!("--service shop-db --replace --backup {id}"));
+    assert!(replaced[1] == [1, 0, 0] && has_rows(), "{replaced:?}");
+
+    for line in ["job stop shop-db", "job stop shop-cache", "route remove shop.example"] {
+        succeeds(&at, line, &[]);
+    }
+    wait_for("the removal", WITHIN, || try_synod(&at, "volume remove shop-data", &[]));
+    let recovered = target.recover(&at, &format!("--application shop --backup {id}"));
+    assert_eq!(recovered, [[2, 0, 0], [1, 0, 0], [1, 0, 0]]);
+    assert!(has_rows() && succeeds(&at, "route list", &[]).contains("shop.example"));
+
+    // A machine that was restored under its old name has the volume's record, but not its data.
+    succeeds(&at, "job stop shop-db", &[]);
+    let data = volume_file(&cluster).with_file_name("");
+    std::fs::remove_dir_all(data).expect("the data exists");
+    wait_for("the stop", WITHIN, || target.run(&at, &format!("recover --service shop-db --backup {id}")));
+    assert!(has_rows());
+}
