@@ -1,8 +1,11 @@
 //! Whole files, from their text to a plan.
 
-use crate::{Action, Finding, ImageSource, Input, Project, Variables, active_jobs, orphans, plan};
+use crate::{
+    Action, Finding, ImageSource, Input, PathKind, Project, Variables, active_jobs, orphans, plan,
+};
 use std::collections::BTreeMap;
-use synod_jobs::{Job, JobRecord, JobSnapshot, Rollout, Stored, VolumeMount};
+use synod_jobs::{Job, JobRecord, JobSnapshot, Stored, VolumeMount};
+use synod_oci::{Content, MountSource, VolumeSeed};
 
 const SHOP: &str = r#"
 x-common: &common
@@ -45,14 +48,18 @@ fn read_with(text: &str, shell: &[(&str, &str)]) -> Project {
         shell.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     let web_env = "OVERRIDDEN=file\nDROPPED=file\nVERSION=v$TAG\n";
     crate::read(&Input {
-        file_name: "compose.yaml",
-        text,
-        directory_name: "My.Shop",
+        files: &[("compose.yaml".into(), text.into())],
+        directory: "/My.Shop",
         project_name: None,
         profiles: &[],
         environment: &environment,
         env_files: &[(".env".into(), "TAG=1\n".into())],
-        read_file: &|path: &str| Ok((path == "web.env").then(|| web_env.to_owned())),
+        read_file: &|path: &str| Ok((path == "/My.Shop/web.env").then(|| web_env.to_owned())),
+        path_kind: &|path: &str| match path {
+            "/My.Shop/src" => PathKind::Directory,
+            "/My.Shop/app.conf" => PathKind::File,
+            _ => PathKind::Empty,
+        },
     })
 }
 
@@ -72,7 +79,7 @@ fn job_names(project: &Project) -> Vec<&str> {
 fn services_become_jobs_in_dependency_order() {
     let project = read(SHOP);
     assert!(project.findings.refused.is_empty(), "{:?}", project.findings);
-    assert_eq!(paths(&project.findings.ignored), ["services.db.volumes", "services.migrate.build"]);
+    assert!(project.findings.ignored.is_empty(), "{:?}", project.findings);
     assert_eq!(job_names(&project), ["myshop-db", "myshop-migrate", "myshop-web"]);
     let [db, migrate, web] = &project.services[..] else { panic!("three services") };
     assert_eq!([db.stage, migrate.stage, web.stage], [0, 1, 2]);
@@ -83,7 +90,8 @@ fn services_become_jobs_in_dependency_order() {
     assert_eq!(db.job.volumes, mounts);
     assert_eq!((db.job.user.as_deref(), db.job.stop.grace_ms), (Some("70:70"), Some(60_000)));
     let isolation = db.job.isolation.as_ref().expect("isolation");
-    assert_eq!(isolation.names, ["db", "postgres", "sql"]);
+    assert_eq!(isolation.names, ["db", "postgres"]);
+    assert_eq!(isolation.networks[0].aliases, ["sql"]);
     assert_eq!(isolation.health_check.test, ["CMD-SHELL", "echo $HOME"]);
     assert!(db.job.extras.ports.is_empty());
 
@@ -114,22 +122,24 @@ fn the_shell_selects_profiles_and_the_name_and_overrides_dotenv() {
 #[test]
 fn settings_that_affect_data_or_exposure_are_refused() {
     for (settings, wanted) in [
-        ("volumes: ['./src:/src']", "bind mounts"),
-        ("volumes: [{ type: bind, source: /etc, target: /x }]", "bind mounts"),
-        ("volumes: ['data:/x:ro']", "`ro`"),
+        ("volumes: ['./src:/src'], scale: 2", "cannot be shared with its replicas"),
+        ("volumes: ['./absent:/x:ro']", "does not exist"),
+        ("volumes: [{ type: bind, source: /etc, target: /x }]", "files of a node"),
+        ("volumes: ['data:/x:rshared']", "option rshared"),
         ("volumes: ['missing:/x']", "not declared"),
         ("volumes: ['used:/x']", "cannot be shared"),
         ("volumes: ['data:/x'], scale: 2", "replicas cannot share"),
-        ("ports: ['127.0.0.1:81:80']", "limited to 127.0.0.1"),
-        ("ports: ['53:53/udp']", "only TCP"),
+        ("ports: ['localhost:81:80']", "not an IP address"),
+        ("ports: ['53:53/sctp']", "only TCP and UDP"),
         ("ports: ['80:81']", "already publishes port 80"),
         ("ports: ['1000-2000:1000-2000']", "at most 15"),
-        ("networks: [back]", "shares no network"),
+        ("networks: [front]", "not declared"),
         ("network_mode: host", "data or exposure"),
         ("volume: ['data:/x']", "unknown"),
         ("privileged: true", "privileged: not supported"),
-        ("secrets: [password]", "secrets: not supported"),
-        ("entrypoint: []", "set it in the image"),
+        ("secrets: [password]", "password is not declared"),
+        ("extends: b", "cycle"),
+        ("x-synod: { host: a }", "unknown"),
         ("env_file: absent.env", "absent.env: no such file"),
         ("depends_on: [b]", "cycle"),
         ("depends_on: [c]", "c is not defined"),
@@ -150,9 +160,9 @@ fn settings_that_affect_data_or_exposure_are_refused() {
 #[test]
 fn all_findings_are_listed_together() {
     let text = "services:\n  a: { image: a$NOPE, tty: true, restart: on-failure, pid: host }\n  \
-                b: { image: b, tmpfs: /run, privileged: false, x-note: 1 }\n";
+                b: { image: b, devices: [/dev/kvm], privileged: false, x-note: 1 }\n";
     let findings = read(text).findings;
-    assert_eq!(paths(&findings.refused), ["services.a.pid", "services.b.tmpfs"]);
+    assert_eq!(paths(&findings.refused), ["services.a.pid", "services.b.devices"]);
     assert_eq!(paths(&findings.ignored), ["services.a.tty", "$NOPE", "services.a.restart"]);
 }
 
@@ -166,8 +176,7 @@ fn malformed_files_are_refused() {
 fn cluster(jobs: impl IntoIterator<Item = Job>) -> JobSnapshot {
     let stored = |job: Job| {
         let name = job.name.clone();
-        let record =
-            JobRecord { job, submitted_ms: 0, stopped: false, rollout: Rollout::default() };
+        let record = JobRecord { job, ..JobRecord::default() };
         (name, Stored { record, created: 1, modified: 1, session: 0 })
     };
     JobSnapshot { jobs: jobs.into_iter().map(stored).collect(), ..JobSnapshot::default() }
@@ -255,7 +264,9 @@ fn replicas_must_list_image_volumes() {
 #[test]
 fn image_volumes_without_a_usable_name_are_refused() {
     let long = "/directory".repeat(7);
-    let refusal = only_refusal(&with_image_volumes(read_service("scale: 1"), &[long.as_str()]));
+    let project = with_image_volumes(read_service("scale: 1"), &[long.as_str()]);
+    assert_eq!(project.services[0].job.volumes[0].name.len(), 64);
+    let refusal = only_refusal(&with_image_volumes(read_service("scale: 1"), &["/a:b"]));
     assert!(refusal.contains("mount a named volume"), "{refusal}");
     let project = read("services: { a: { image: a }, a_b: { image: b, volumes: [/c] } }");
     let refusal = only_refusal(&with_image_volumes(project, &["/b/c"]));
@@ -363,4 +374,47 @@ fn the_expansion_of_aliases_is_bounded() {
         format!("x-a: &items [{items}]\nx-b: [{aliases}]\nservices: {{ a: {{ image: a }} }}");
     let refusal = only_refusal(&read(&text));
     assert!(refusal.contains("invalid YAML") && refusal.contains("Nodes"), "{refusal}");
+}
+
+#[test]
+fn bind_mounts_become_content_or_volumes() {
+    let project = read_service("volumes: ['./src:/a:ro', './src:/b', './new:/c', './app.conf:/d']");
+    assert!(project.findings.refused.is_empty(), "{:?}", project.findings);
+    assert_eq!(mounts(&project), ["myshop-a_b:/b", "myshop-a_c:/c"]);
+    let all = &project.services[0].job.isolation.as_ref().expect("isolation").container.mounts;
+    let found: Vec<_> = all.iter().map(|mount| (mount.source.clone(), mount.read_only)).collect();
+    let content = || MountSource::Content(Content::default());
+    let seeded = MountSource::Volume(VolumeSeed::Content(Content::default()));
+    let empty = MountSource::Volume(VolumeSeed::Empty);
+    assert_eq!(found, [(content(), true), (seeded, false), (empty, false), (content(), true)]);
+    assert_eq!(project.services[0].uploads.len(), 3);
+}
+
+#[test]
+fn content_with_the_same_fingerprint_changes_nothing() {
+    let pack = |fingerprint: &str, size: u64, view: &JobSnapshot| {
+        let mut service = read_service("volumes: ['./src:/a:ro']").services.remove(0);
+        let content = Content { digest: None, size, fingerprint: fingerprint.into() };
+        (service.set_content("/a", &content, view), service.job)
+    };
+    let (is_new, first) = pack("same", 1, &JobSnapshot::default());
+    let view = cluster([first.clone()]);
+    assert!(is_new && pack("other", 1, &view).0);
+    assert_eq!(pack("same", 2, &view), (false, first));
+}
+
+#[test]
+fn a_host_is_served_by_a_port_that_other_machines_reach() {
+    for (settings, wanted) in [
+        ("x-synod: { hosts: [a.example] }", "http=None"),
+        ("ports: [81, 82], x-synod: { hosts: [a.example], port: 82 }", "p82=Some(82)"),
+        ("ports: ['127.0.0.1:81:80'], x-synod: { hosts: [a.example] }", "http=Some(80)"),
+    ] {
+        let project = read_service(settings);
+        assert!(project.findings.refused.is_empty(), "{:?}", project.findings);
+        let job = &project.services[0].job;
+        let name = &job.extras.ports[0].name;
+        let target = job.isolation.as_ref().and_then(|isolation| isolation.published.get(name));
+        assert_eq!((format!("{name}={target:?}").as_str(), job.tcp), (wanted, false));
+    }
 }

@@ -11,6 +11,7 @@ mod addresses;
 mod backups;
 mod cause;
 mod cells;
+mod certificates;
 mod client_errors;
 mod correlation;
 mod diagnosis;
@@ -36,6 +37,7 @@ mod workers;
 mod zookeeper;
 
 pub use cause::{Cause, ReportedCause};
+pub use certificates::{CERTIFICATES, CertificateRecord};
 pub use diagnosis::{
     Certainty, Diagnosis, GRACEFUL_STOP, Incident, Warning, analyze, analyze_with,
 };

@@ -128,6 +128,9 @@ pub struct Signals {
     /// Non-loopback addresses at which proxies serve every service by name, if it is the leader.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exposed_proxies: Vec<String>,
+    /// A sentence for each certificate that is not being obtained or renewed, if it is the leader.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub certificate_problems: Vec<String>,
     /// Snapshots of the first cell that it is sending.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub snapshots: Vec<SnapshotTransfer>,

@@ -25,10 +25,12 @@ pub mod api;
 mod client;
 mod clock;
 mod event_log;
+pub mod logs;
 pub mod model;
 mod node;
 mod node_records;
 mod scheduler;
+mod time_zones;
 mod watch;
 
 pub use agent::container::pin_image;
@@ -41,7 +43,8 @@ pub use client::{ATTEMPTS_MAX, JobClient};
 pub use clock::now_ms;
 pub use model::autoscale::{BalancerLoad, DEFAULT_TARGET_REQUESTS, ScalingPolicy};
 pub use model::autoscale_latency::Latency;
-pub use model::backoff::RestartBackoff;
+pub use model::backoff::{FailedRun, RestartBackoff};
+pub use model::calendar::ZoneRules;
 pub use model::canary::RequestCounts;
 pub use model::change::{JobChange, JobWrite};
 pub use model::custom_metric::CustomMetric;
@@ -50,7 +53,7 @@ pub use model::drain::Drain;
 pub use model::dry_run::DryRun;
 pub use model::error::JobError;
 pub use model::event::{JobEvent, ScalingSignal};
-pub use model::isolation::{CommandCheck, Isolation, RELAY_PORT};
+pub use model::isolation::{CommandCheck, Isolation, NetworkMembership, RELAY_PORT};
 pub use model::lifecycle::{CheckSettings, StopSettings};
 pub use model::locality::{DataLocality, S3_URL_VARIABLE};
 pub use model::node_state::{NodeRecord, NodeState, NodeStatus, NodeUpkeep};
@@ -59,10 +62,14 @@ pub use model::records::{
     Attempt, ExtraAllocation, Grant, JobRecord, LicencePool, NodeOffer, RunEnd, StopReason,
     TaskRecord, TaskState,
 };
+pub use model::release::ReleaseStep;
 pub use model::report::{
     ClusterReport, JobReport, JobTotals, NodeReport, QueueReport, ServiceStatus,
 };
 pub use model::rollout::{Rollout, RolloutFailure, ServiceVersion};
+pub use model::schedule::{
+    MissedRuns, Overlap, Schedule, ScheduleState, ScheduleStatus, SkipReason,
+};
 pub use model::scope::{Entries, Obstacles, PAGE_JOBS_MAX, ReadRange, Scope, Visibility};
 pub use model::snapshot::{JobSnapshot, Stored};
 pub use model::spec::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};

@@ -9,6 +9,7 @@ mod console_actions;
 mod consul;
 mod consul_registrar;
 pub mod dashboards;
+mod deployed_targets;
 mod etcd_command;
 mod etcd_log_format;
 pub mod job_agent;

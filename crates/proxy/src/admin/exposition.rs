@@ -21,6 +21,10 @@ const METRICS: &[Family] = &[
     counter("haproxy_frontend_bytes_out_total", "Bytes sent to clients."),
     counter("synod_proxy_dns_queries_total", "DNS queries answered."),
     gauge("synod_proxy_table_age_seconds", "Age of the service table."),
+    gauge(
+        "synod_proxy_certificate_expiry_timestamp_seconds",
+        "End of the validity of a host's ACME certificate, or 0 if it has none yet.",
+    ),
     gauge("haproxy_backend_active_servers", "Instances that get requests."),
     gauge("haproxy_backend_current_sessions", "Requests in flight."),
     gauge("haproxy_backend_current_queue", "Requests queued for an instance."),
@@ -109,6 +113,10 @@ fn write_frontend(page: &mut MetricsPage, catalog: &Catalog) {
     page.samples("haproxy_frontend_bytes_in_total", [(FRONTEND_LABEL, f.bytes_in.get())]);
     page.samples("haproxy_frontend_bytes_out_total", [(FRONTEND_LABEL, f.bytes_out.get())]);
     page.scalar("synod_proxy_dns_queries_total", f.dns_queries.get());
+    let expiries = catalog.certificates.records().into_iter().map(|(host, record)| {
+        (format!("host=\"{}\"", escape_label(&host)), record.not_after.unsigned_abs())
+    });
+    page.samples("synod_proxy_certificate_expiry_timestamp_seconds", expiries);
     if let Some(age) = table_age(&catalog.state()) {
         page.scalar("synod_proxy_table_age_seconds", age.as_secs_f64());
     }

@@ -221,6 +221,13 @@ impl Rights<'_> {
                  for `synod role grant-application --unconfined`"
             ));
         }
+        let mut networks = job.isolation.iter().flat_map(|isolation| &isolation.networks);
+        if networks.any(|network| network.shared) && !self.has(&unconfined, KeyPermission::Write) {
+            return denied(format!(
+                "application {application:?} may not join the networks of other applications: ask \
+                 for `synod role grant-application --unconfined`"
+            ));
+        }
         Ok(())
     }
 
@@ -236,7 +243,8 @@ impl Rights<'_> {
 
     /// Checks that the caller may read what the worker reads for the job.
     fn check_inputs(&self, job: &Job) -> Result<(), JobError> {
-        for file in job.env_from.values() {
+        let mounted = job.isolation.iter().flat_map(|isolation| isolation.container.files());
+        for file in job.env_from.values().chain(mounted) {
             let path = file.parse::<FilePath>().ok();
             if !path.is_some_and(|path| self.has(&key_of_file(&path), KeyPermission::Read)) {
                 return denied(format!("no role of the user may read the file {file:?}"));
