@@ -142,7 +142,7 @@ impl BackupKey {
         };
         let (nonce, length) = (random::<NONCE_LEN>()?, (content.len() as u32).to_le_bytes());
         let codec = [codec];
-let parts: [&[u8]; 6] = [&MAGIC[..], &[FORMAT_VERSION], &nonce, &codec, &length, payload];
+        let parts: [&[u8]; 6] = [&MAGIC[..], &[FORMAT_VERSION], &nonce, &codec, &length, payload];
         let file_bytes = parts.iter().map(|part| part.len()).sum::<usize>() + MAX_TAG_LEN;
         let mut file = Vec::with_capacity(file_bytes);
         parts.iter().for_each(|part| file.extend_from_slice(part));

@@ -142,7 +142,11 @@ impl Copier<'_> {
     }
 
     /// Copies a blob into chunks of its own, and returns whether it was readable.
-    fn copy_large(&mut self, entry: &CatalogEntry, parts: &mut Vec<(Upload, u32, u32)>) -> Result<bool> {
+    fn copy_large(
+        &mut self,
+        entry: &CatalogEntry,
+        parts: &mut Vec<(Upload, u32, u32)>,
+    ) -> Result<bool> {
         for from in (0..entry.size).step_by(READ_BYTES_MAX as usize) {
             let to = entry.size.min(from + READ_BYTES_MAX);
             let data = match self.read(&[range(entry, from, to)]) {

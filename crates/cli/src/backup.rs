@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_backup::{
     BackupError, BackupKey, Damage, Manifest, NewMember, Repository, Retention, Selection, Target,
-VolumeData,
+    VolumeData,
 };
 use synod_jobs_placement::format_bytes;
 use synod_supervisor::{note, printable};
@@ -178,7 +178,8 @@ fn progress_printer() -> impl Fn(&'static str, u64, Option<u64>) {
     move |phase, done, total| {
         if last.get().elapsed() >= PROGRESS_INTERVAL {
             last.set(Instant::now());
-            let total = total.filter(|_| done > 0).map(|total| format!(" of {}", format_bytes(total)));
+            let total =
+                total.filter(|_| done > 0).map(|total| format!(" of {}", format_bytes(total)));
             let done = (done > 0).then(|| format!(": {}", format_bytes(done)));
             note(&format!("{phase}{}{}", done.unwrap_or_default(), total.unwrap_or_default()));
         }

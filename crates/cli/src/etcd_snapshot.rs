@@ -93,9 +93,9 @@ pub fn read_pairs(
         let key = mvccpb::KeyValue::decode(value).map_err(decode_error("a pair"))?.key;
         // A restore that bumps the revision leaves a record with an empty key.
         if deleted || key.is_empty() {
-            drop(live.remove(&key))
+            live.remove(&key);
         } else {
-            drop(live.insert(key, (main, sub)))
+            live.insert(key, (main, sub));
         }
         Ok(())
     })?;

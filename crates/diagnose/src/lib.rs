@@ -36,6 +36,7 @@ mod timeline;
 mod workers;
 mod zookeeper;
 
+pub use backups::BackupProblem;
 pub use cause::{Cause, ReportedCause};
 pub use certificates::{CERTIFICATES, CertificateRecord};
 pub use diagnosis::{
@@ -49,7 +50,6 @@ pub use recurrence::{
     Fingerprint, INCIDENT_NOTES, IncidentMemory, KnownIncident, NOTE_BYTES_MAX, NOTES_MAX,
 };
 pub use remediation::pick_successor;
-pub use backups::BackupProblem;
 pub use sealing::SealingProblem;
 pub use signals::{
     CellSignals, ClientErrors, ClientPattern, ClusterRecord, FailingInstance, JobSignals,

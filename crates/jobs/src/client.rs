@@ -295,6 +295,20 @@ impl JobClient {
         self.change(JobChange::RemoveVolume { volume, instance, created, forget }).await.map(drop)
     }
 
+    /// Lets a volume's node create its directory anew if it is missing. It deletes nothing.
+    pub async fn recreate_volume(
+        &self,
+        (name, number): &VolumeKey,
+        stored: &Stored<crate::VolumeRecord>,
+    ) -> Result<(), JobError> {
+        let key = keys::volume(name, *number);
+        let record = crate::VolumeRecord { initialized: false, ..stored.record.clone() };
+        let unchanged = synod_client::Condition::Modified(key.clone(), stored.modified);
+        let put = Change::Put(key, encode(&record), 0);
+        let written = self.client.write_if(vec![unchanged], vec![put], None).await?;
+        written.map(drop).ok_or_else(|| JobError::Contended(name.clone()))
+    }
+
     /// Writes a cluster-wide scheduling setting.
     async fn write_setting(&self, change: Change) -> Result<(), JobError> {
         // Invalidate placements computed from the old setting.

@@ -10,7 +10,8 @@ use crate::disk::format::{BlobLabel, FrameEncoder, data_length, encode_header, f
 use crate::disk::store::BlobStore;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{
-    self as keys, BlobRecord, KeyPair, KeyspaceError, NodeRecord, ObjectMeta, PartRecord, WriteBatch,
+    self as keys, BlobRecord, KeyPair, KeyspaceError, NodeRecord, ObjectMeta, PartRecord,
+    WriteBatch,
 };
 use crate::replicas::reader::read_range;
 use crate::time;

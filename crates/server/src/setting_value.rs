@@ -95,9 +95,9 @@ impl SettingValue for Redundancy {
     }
 }
 
-impl SettingValue for synod_jobs::Cron {
-    fn parse(text: &str) -> Outcome<synod_jobs::Cron> {
-        text.parse()
+impl SettingValue for synod_jobs::Schedule {
+    fn parse(text: &str) -> Outcome<synod_jobs::Schedule> {
+        synod_jobs::Schedule::new(text).with_zone_rules()
     }
 }
 

@@ -14,10 +14,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use synod_api_etcd::EtcdConfig;
-use synod_backup::Retention;
 use synod_api_zookeeper::Limits as ZooKeeperLimits;
+use synod_backup::Retention;
 use synod_consensus::{Limits, Protocol};
-use synod_jobs::{Cron, MachineSettings};
+use synod_jobs::{MachineSettings, Schedule};
 use synod_kv_replica::CellLimits;
 use synod_kv_runtime::{ClusterState, MemberConfig};
 use synod_kv_services::login::{Jwt, LoginConfig};
@@ -267,11 +267,11 @@ settings! {
     /// Key file that encrypts scheduled backups, from `synod backup key` [default: none]
     backup_key_file: PathBuf = PathBuf::new(), "SYNOD_BACKUP_KEY_FILE", "FILE";
     /// When to back up, as a cron expression in UTC, such as "0 3 * * *" [default: none]
-    backup_schedule: Parsed<Option<Cron>> = Parsed::default(), "SYNOD_BACKUP_SCHEDULE", "CRON";
+    backup_schedule: Parsed<Option<Schedule>> = Parsed::default(), "SYNOD_BACKUP_SCHEDULE", "CRON";
     /// Retention rules that are applied after each scheduled backup, such as daily=7,weekly=4 [default: keep all]
     backup_keep: Parsed<Option<Retention>> = Parsed::default(), "SYNOD_BACKUP_KEEP", "RULES";
     /// When to restore the latest backup into a temporary cluster and compare, as a cron expression in UTC [default: never]
-    backup_verify_schedule: Parsed<Option<Cron>> = Parsed::default(), "SYNOD_BACKUP_VERIFY_SCHEDULE", "CRON";
+    backup_verify_schedule: Parsed<Option<Schedule>> = Parsed::default(), "SYNOD_BACKUP_VERIFY_SCHEDULE", "CRON";
     /// Age of the last good backup at which an alert fires and `synod doctor` warns, in seconds; 0 disables both [default: 129600]
     backup_max_age_s: u64 = 129_600, "SYNOD_BACKUP_MAX_AGE_S", "SECONDS";
     /// Maximum size of the archived logs of jobs, in compressed bytes; the job with the most loses its oldest first; 0 disables the archive [default: 1073741824]

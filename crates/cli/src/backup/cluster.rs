@@ -66,7 +66,7 @@ async fn request_state(endpoint: &str, method: Method) -> Outcome<Result<Incomin
     let (mut sender, connection) = connected.map_err(|e| e.to_string())?;
     tokio::spawn(connection);
     let request = hyper::Request::builder().method(method).uri(STATE_PATH);
-let mut request = request.header("host", address_of(endpoint));
+    let mut request = request.header("host", address_of(endpoint));
     if let Some(credentials) = access().header_at(endpoint) {
         request = request.header("authorization", credentials);
     }
@@ -96,7 +96,9 @@ fn request_any(runtime: &Runtime, connect: &ConnectArgs, method: &Method) -> Out
         let reason = match block_on(runtime, timeout, request_state(endpoint, method.clone())) {
             Ok(Ok(body)) => return Ok(body),
             Ok(Err((401 | 403, text))) => {
-                return Err(format!("{text}: a backup holds everything, so it needs the role root"));
+                return Err(format!(
+                    "{text}: a backup holds everything, so it needs the role root"
+                ));
             }
             Ok(Err((404, _))) => "this node is too old for `synod backup`: upgrade it".to_owned(),
             Ok(Err((_, reason))) | Err(reason) => reason,

@@ -85,9 +85,11 @@ impl RemoteCommand {
         command: &str,
     ) -> Outcome<RemoteCommand> {
         let runtime = super::new_runtime()?;
-        let ((input, frames), (sender, stdout)) = (mpsc::channel(QUEUE_MAX), mpsc::channel(QUEUE_MAX));
+        let ((input, frames), (sender, stdout)) =
+            (mpsc::channel(QUEUE_MAX), mpsc::channel(QUEUE_MAX));
         let words = ["sh", "-c", command].map(str::to_owned).to_vec();
-        let output = runtime.block_on(exec::start(connect, view, service, instance, words, frames))?;
+        let output =
+            runtime.block_on(exec::start(connect, view, service, instance, words, frames))?;
         let result = runtime.spawn(receive(output, sender));
         Ok(RemoteCommand { runtime, input, stdout, result })
     }
@@ -122,7 +124,12 @@ impl RemoteCommand {
     }
 
     /// Gives the command a dump as its input.
-    pub fn load(mut self, repository: &Repository, dump: &Dump, progress: ProgressFn<'_>) -> Outcome {
+    pub fn load(
+        mut self,
+        repository: &Repository,
+        dump: &Dump,
+        progress: ProgressFn<'_>,
+    ) -> Outcome {
         let mut done = 0;
         'input: for chunk in dump.read(repository) {
             for piece in chunk.map_err(|e| e.to_string())?.chunks(FRAME_BYTES_MAX) {
@@ -195,7 +202,12 @@ pub(super) fn dump_all(
                 "service {service} names no dump command in {DUMP_VARIABLE}"
             )),
             Some(command) => {
-                let dumped = match RemoteCommand::start(connect, &view, (service.as_str(), instance), command) {
+                let dumped = match RemoteCommand::start(
+                    connect,
+                    &view,
+                    (service.as_str(), instance),
+                    command,
+                ) {
                     Ok(running) => running.dump(repository, progress)?,
                     Err(reason) => Err(reason),
                 };

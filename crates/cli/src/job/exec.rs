@@ -18,7 +18,7 @@ use synod_jobs::{JobError, JobSnapshot, TaskState};
 use synod_server::job_api::exec::EXEC_PATH;
 use synod_server::job_api::tickets::ISSUE_EXEC_PATH;
 use synod_supervisor::access::access;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
@@ -53,17 +53,9 @@ impl ExecArgs {
             size: window_size(),
         });
         let command = if self.command.is_empty() { vec!["sh".to_owned()] } else { self.command };
-        let request = serde_json::to_string(&ExecRequest { run, command, terminal });
-        let request = request.map_err(|e| e.to_string())?;
-        let ticket = fetch_ticket(connect, &request).await?;
         let (input, frames) = mpsc::channel(QUEUE_MAX);
-        let opened = open(&address, &request, &ticket, frames);
-        let output = match tokio::time::timeout(Duration::from_secs(connect.timeout), opened).await
-        {
-            Ok(output) => output,
-            Err(elapsed) => Err(elapsed.to_string()),
-        };
-        let output = output.map_err(|why| format!("{}: {why}", address_of(&address)))?;
+        let request = ExecRequest { run, command, terminal };
+        let output = start_session(connect, &address, &request, frames).await?;
         let _raw = has_terminal.then(RawMode::enter).transpose().map_err(|e| e.to_string())?;
         if has_terminal {
             tokio::spawn(send_resizes(input.clone()));
@@ -95,6 +87,46 @@ impl ExecArgs {
             None => format!("no task of job {name} is running: see `synod job status {name}`"),
         })
     }
+}
+
+/// Starts a command without a terminal in a task. `input` and the result both carry frames.
+pub(crate) async fn start(
+    connect: &ConnectArgs,
+    view: &JobSnapshot,
+    job: &str,
+    task: u32,
+    command: Vec<String>,
+    input: mpsc::Receiver<Vec<u8>>,
+) -> Outcome<DuplexStream> {
+    let args = ExecArgs { job: job.to_owned(), task: Some(task), no_tty: true, command };
+    let (address, run) = args.find_run(view)?;
+    let request = ExecRequest { run, command: args.command, terminal: None };
+    start_session(connect, &address, &request, input).await
+}
+
+/// Starts a command on the node at `address`, and returns the frames of its output.
+async fn start_session(
+    connect: &ConnectArgs,
+    address: &str,
+    request: &ExecRequest,
+    input: mpsc::Receiver<Vec<u8>>,
+) -> Outcome<DuplexStream> {
+    let request = serde_json::to_string(request).map_err(|e| e.to_string())?;
+    let ticket = fetch_ticket(connect, &request).await?;
+    let opened = open(address, &request, &ticket, input);
+    let body = tokio::time::timeout(Duration::from_secs(connect.timeout), opened).await;
+    let body = body.unwrap_or_else(|elapsed| Err(elapsed.to_string()));
+    let mut body = body.map_err(|why| format!("{}: {why}", address_of(address)))?;
+    // The body's pieces have nothing to do with the frames in them.
+    let (joined, mut pieces) = tokio::io::duplex(FRAME_BYTES_MAX);
+    tokio::spawn(async move {
+        while let Some(Ok(piece)) = body.frame().await {
+            if pieces.write_all(&piece.into_data().unwrap_or_default()).await.is_err() {
+                return;
+            }
+        }
+    });
+    Ok(joined)
 }
 
 /// Asks one node after another, since each ticket is an entry in the audit log.
@@ -164,16 +196,7 @@ async fn send_resizes(frames: mpsc::Sender<Vec<u8>>) -> Option<()> {
 }
 
 /// Prints the command's output, and returns its exit code.
-async fn print_output(mut body: Incoming) -> io::Result<i32> {
-    // The body's pieces have nothing to do with the frames in them.
-    let (mut joined, mut pieces) = tokio::io::duplex(FRAME_BYTES_MAX);
-    tokio::spawn(async move {
-        while let Some(Ok(piece)) = body.frame().await {
-            if pieces.write_all(&piece.into_data().unwrap_or_default()).await.is_err() {
-                return;
-            }
-        }
-    });
+async fn print_output(mut joined: DuplexStream) -> io::Result<i32> {
     loop {
         match FrameKind::read(&mut joined).await? {
             (FrameKind::Stdout, data) => {

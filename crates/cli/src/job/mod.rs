@@ -3,7 +3,7 @@
 mod compose;
 mod deploy;
 mod drain;
-mod exec;
+pub(crate) mod exec;
 mod hold;
 mod jobspec;
 mod jobspec_blocks;

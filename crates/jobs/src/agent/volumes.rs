@@ -7,6 +7,7 @@
 use crate::agent::task_runner::{AgentContext, TaskRunner};
 use crate::model::keys;
 use crate::model::records::encode;
+use crate::model::volume::DATA_MISSING;
 use crate::{JobSnapshot, NodeSettings, Stored, VolumeKey, VolumeRecord};
 use rustix::io::{FdFlags, fcntl_setfd};
 use std::fs::{self, File, TryLockError};
@@ -84,10 +85,10 @@ async fn try_open(shared: &AgentContext, key: &VolumeKey) -> Result<PathBuf, Ope
 fn ensure_dir(dir: &Path, initialized: bool) -> io::Result<()> {
     let data = dir.join(DATA_DIR);
     if initialized && !data.try_exists()? {
-        return Err(io::Error::other(
-            "its data is missing, and the instance does not start empty. Restore the directory, or \
-             stop the service and run `synod volume remove`",
-        ));
+        return Err(io::Error::other(format!(
+            "{DATA_MISSING}. Restore the directory, run `synod backup recover --volumes`, or stop \
+             the service and run `synod volume remove`"
+        )));
     }
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&data)?;
     File::options().create(true).append(true).open(dir.join(LOCK_FILE))?;

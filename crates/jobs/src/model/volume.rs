@@ -10,7 +10,7 @@
 use crate::model::decide::Transaction;
 use crate::model::keys;
 use crate::model::records::encode;
-use crate::{Job, JobSnapshot};
+use crate::{Job, JobSnapshot, RunEnd, TaskState};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::planted;
@@ -21,6 +21,9 @@ use synod_jobs_placement::{Constraint, Operator};
 pub(crate) const VOLUMES_ATTRIBUTE: (&str, &str) = ("synod.volumes", "1");
 /// The attribute that holds a node's name.
 const NODE_ATTRIBUTE: &str = "node";
+
+/// Why an instance does not start. A task's record keeps only the text of that error.
+pub(crate) const DATA_MISSING: &str = "its data is missing, and the instance does not start empty";
 
 /// A volume's name, and the number of the instance that it belongs to.
 pub type VolumeKey = (String, u32);
@@ -116,6 +119,14 @@ impl JobSnapshot {
             });
             found.map(|record| record.job.name.as_str())
         })
+    }
+
+    /// Returns whether a service's instance waits because this volume's directory is gone.
+    pub fn lacks_volume_data(&self, job: &str, (volume, number): &VolumeKey) -> bool {
+        let task = self.task(job, *number).filter(|task| task.state == TaskState::Waiting);
+        let end = task.and_then(|task| task.attempts.last()).map(|attempt| &attempt.end);
+        let Some(RunEnd::NotStarted { error }) = end else { return false };
+        error.starts_with(&format!("volume {volume}/{number}: ")) && error.contains(DATA_MISSING)
     }
 
     /// Removes the pending tasks that their volumes hold back. Only one task without volumes yet is

@@ -16,7 +16,7 @@ use std::process::Stdio;
 use std::time::Duration;
 use synod_client::{Access, Change, Client, Condition, SessionOptions};
 use synod_http::{InProcess, ListenConfig};
-use synod_jobs::{Cron, now_ms};
+use synod_jobs::{Schedule, now_ms};
 use synod_kv_runtime::MemberHandle;
 use tokio::process::Command;
 
@@ -94,7 +94,7 @@ fn due_ms(step: Step, runs: &Runs, settings: &Settings) -> Option<u64> {
         };
         return is_ready.then_some(0);
     };
-    let next = |cron: &Cron| cron.next_after(last.ended_ms);
+    let next = |cron: &Schedule| cron.next_after(last.ended_ms);
     let due = match step {
         Step::Create => {
             let scheduled = settings.backup_schedule.value().as_ref().and_then(next);
@@ -113,13 +113,14 @@ pub(crate) fn validate(settings: &Settings) -> Outcome {
     let has_key = !settings.backup_key_file.as_os_str().is_empty();
     let has_schedule = settings.backup_schedule.value().is_some();
     let has_other =
- settings.backup_keep.value().is_some() || settings.backup_verify_schedule.value().is_some();
+        settings.backup_keep.value().is_some() || settings.backup_verify_schedule.value().is_some();
     if settings.backup_to.is_empty() && (has_schedule || has_other) {
         return Err("backup-schedule, backup-keep and backup-verify-schedule need backup-to".into());
     }
     if !(settings.backup_to.is_empty() || has_key && has_schedule) {
-        return Err("backup-to needs backup-schedule, and a backup-key-file from `synod backup key`"
-            .into());
+        return Err(
+            "backup-to needs backup-schedule, and a backup-key-file from `synod backup key`".into(),
+        );
     }
     Ok(())
 }
@@ -178,7 +179,8 @@ impl Scheduler {
             return Ok(());
         }
         let (node, message) = (&self.settings.name, |e: synod_client::Error| e.to_string());
-        let client = Client::connect_as([&self.endpoint], &self.access).await.map_err(message)?;
+        let client =
+            Client::connect_as([self.endpoint.clone()], &self.access).await.map_err(message)?;
         let options = SessionOptions::named(&format!("backups at {node}"));
         let session = client.open_session(options).await.map_err(message)?;
         let unchanged = Condition::Modified(RUNS_KEY.into(), stored.mod_revision);
@@ -203,10 +205,20 @@ impl Scheduler {
         let took_ms = ended_ms.saturating_sub(began_ms);
         match &done {
             Ok(output) => {
-                tracing::info!(step = name, took_ms, output, "a scheduled step of synod backup succeeded");
+                tracing::info!(
+                    step = name,
+                    took_ms,
+                    output,
+                    "a scheduled step of synod backup succeeded"
+                );
             }
             Err(error) => {
-                tracing::error!(step = name, took_ms, error, "a scheduled step of synod backup failed");
+                tracing::error!(
+                    step = name,
+                    took_ms,
+                    error,
+                    "a scheduled step of synod backup failed"
+                );
             }
         }
         Run { node: self.settings.name.clone(), began_ms, ended_ms, failed: done.is_err() }

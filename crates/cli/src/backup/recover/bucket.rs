@@ -103,10 +103,15 @@ impl ObjectWriter<'_> {
         let headers = &object.headers;
         if object.size <= PART_BYTES_MIN {
             let body = data.collect::<Outcome<Vec<Bytes>>>()?.concat().into();
-            return self.commit(UnsignedRequest { headers, body, ..request(Method::PUT, path, &[]) });
+            return self.commit(UnsignedRequest {
+                headers,
+                body,
+                ..request(Method::PUT, path, &[])
+            });
         }
         let query = [("uploads", "")];
-        let begun = self.send(&UnsignedRequest { headers, ..request(Method::POST, path, &query) })?;
+        let begun =
+            self.send(&UnsignedRequest { headers, ..request(Method::POST, path, &query) })?;
         let id = xml_text(require_success(begun)?.body(), "UploadId");
         let id = id.ok_or("the upload has no ID")?;
         let query = [("uploadId", id.as_str())];
@@ -139,7 +144,8 @@ impl ObjectWriter<'_> {
             count += 1;
             let (number, body) = (count.to_string(), std::mem::take(&mut part).into());
             let query = [("partNumber", number.as_str()), ("uploadId", id)];
-            let sent = self.send(&UnsignedRequest { body, ..request(Method::PUT, path, &query) })?;
+            let sent =
+                self.send(&UnsignedRequest { body, ..request(Method::PUT, path, &query) })?;
             let sent = require_success(sent)?;
             let etag = sent.headers().get("etag").and_then(|etag| etag.to_str().ok());
             let etag = etag.ok_or("a part has no ETag")?;

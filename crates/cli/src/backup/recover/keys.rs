@@ -42,7 +42,8 @@ fn write_txn(pairs: &[KeyValue], replace: bool) -> pb::TxnRequest {
                 target_union: Some(TargetUnion::CreateRevision(0)),
                 ..Default::default()
             });
-            let count = pb::RangeRequest { key: key.clone(), count_only: true, ..Default::default() };
+            let count =
+                pb::RangeRequest { key: key.clone(), count_only: true, ..Default::default() };
             txn.failure.push(pb::RequestOp { request: Some(Request::RequestRange(count)) });
         }
     }
@@ -100,7 +101,11 @@ impl<'a> KeyWriter<'a> {
 }
 
 /// Recovers the keys with a prefix, from one cell or from all.
-pub(super) fn recover(recovery: &Recovery<'_>, only: Option<&str>, prefix: &str) -> Outcome<Counts> {
+pub(super) fn recover(
+    recovery: &Recovery<'_>,
+    only: Option<&str>,
+    prefix: &str,
+) -> Outcome<Counts> {
     let Recovery { repository, manifest, .. } = recovery;
     let (mut counts, mut writers, mut total) = (Counts::default(), Vec::new(), 0);
     let cells = manifest.cells.iter().filter(|cell| only.is_none_or(|name| name == cell.name));

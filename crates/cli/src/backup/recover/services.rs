@@ -111,7 +111,8 @@ impl<'a> Services<'a> {
     }
 
     fn load(&self, view: &JobSnapshot, pending: &PendingDump<'_>, counts: &mut Counts) -> Outcome {
-        let (Recovery { repository, connect, replace, .. }, label) = (self.recovery, pending.label());
+        let (Recovery { repository, connect, replace, .. }, label) =
+            (self.recovery, pending.label());
         if !pending.with_data.is_empty() && !replace {
             note(&format!("{label} has data, which only --replace overwrites"));
             counts.existing += 1;
@@ -189,7 +190,10 @@ fn missing_command(service: &str) -> String {
 }
 
 /// Checks that each dump has an instance and a command to load it, in the specs that will run.
-fn check_specs<'a>(dumps: &[PendingDump<'_>], view_of: impl Fn(&str) -> &'a JobSnapshot) -> Outcome {
+fn check_specs<'a>(
+    dumps: &[PendingDump<'_>],
+    view_of: impl Fn(&str) -> &'a JobSnapshot,
+) -> Outcome {
     for (service, number) in dumps.iter().map(PendingDump::instance) {
         let view = view_of(service);
         if view.jobs.get(service).is_none_or(|stored| number >= stored.record.job.count) {
@@ -244,7 +248,8 @@ pub(super) fn recover(
     let active = saved.jobs.values().filter(|stored| !stored.record.stopped);
     let mut jobs: Vec<&Job> = active.map(|stored| &stored.record.job).collect();
     jobs.retain(|job| {
-        let is_named = application == Some(job.application_name()) || service == Some(job.name.as_str());
+        let is_named =
+            application == Some(job.application_name()) || service == Some(job.name.as_str());
         is_named && (job.is_service || job.schedule.is_some())
     });
     if jobs.is_empty() {

@@ -124,7 +124,8 @@ fn shop_and_all_data_survive_the_loss_of_all_machines() {
     synod(&env, &["backup", "verify", "--from", &target]).expect("the backup is good");
     let new = restored_site(&env, &target, 3, &[]);
     let _machines = ["north", "south"].map(|name| Machine::start(&new.cluster, name));
-    let loaded = new.run(&env, &["backup", "recover", "--from", &target, "--volumes", "-o", "json"]);
+    let loaded =
+        new.run(&env, &["backup", "recover", "--from", &target, "--volumes", "-o", "json"]);
     assert_eq!(json(loaded)["recovered"], 1);
     wait_for("a new queue", WITHIN, || new.run(&[], &["volume", "remove", "queue", "--forget"]));
     check_keys_and_objects(&new, &Storage::new(&new.s3, &key_pair));

@@ -19,7 +19,8 @@ struct Target {
 impl Target {
     fn new() -> Target {
         let dir = tempfile::tempdir().expect("a directory");
-        let [key, path] = ["key", "backups"].map(|name| dir.path().join(name).display().to_string());
+        let [key, path] =
+            ["key", "backups"].map(|name| dir.path().join(name).display().to_string());
         synod(&[], &["backup", "key", &key]).expect("a key");
         Target { dir, key, path }
     }
@@ -66,14 +67,17 @@ fn value(at: &str, key: &str) -> String {
 
 #[test]
 fn doctor_warns_about_a_missing_or_old_backup() {
-    let (target, cluster) = (Target::new(), Cluster::with_settings(1, &["--backup-max-age-s", "1"]));
+    let (target, cluster) =
+        (Target::new(), Cluster::with_settings(1, &["--backup-max-age-s", "1"]));
     let at = cluster.endpoints();
     wait_for_text("a warning", "The cluster has no backup", || doctor(&at));
     let backup = target.run(&at, "create").expect("a backup").remove(0);
     let id = backup["id"].as_str().expect("an ID");
     wait_for_text("a warning", &format!("The last good backup, {id}, is older"), || doctor(&at));
     let (_, metrics) = http(&at, "GET", "/metrics", "");
-    for line in ["synod_backup_last_success_timestamp_seconds 1", "synod_backup_max_age_seconds 1\n"] {
+    for line in
+        ["synod_backup_last_success_timestamp_seconds 1", "synod_backup_max_age_seconds 1\n"]
+    {
         assert!(metrics.contains(&format!("\n{line}")), "{metrics}");
     }
 }
@@ -105,7 +109,9 @@ fn cluster_backs_up_prunes_and_verifies_on_a_schedule_while_a_node_dies() {
 
     cluster.kill(0);
     wait_for("a write", WITHIN, || try_synod(&survivor, "put late value", &[]));
-    wait_for("a backup with the late key", WITHIN, || target.run(&survivor, "recover --prefix late"));
+    wait_for("a backup with the late key", WITHIN, || {
+        target.run(&survivor, "recover --prefix late")
+    });
 
     std::fs::remove_file(&target.key).expect("the key file exists");
     wait_for_text("a failure", "synod_backup_step_failed{step=\"create\"} 1", metrics);
@@ -125,7 +131,9 @@ fn prefix_and_cell_are_recovered_without_overwriting() {
     succeeds(&at, "file set config old", &[]);
     target.run(&at, "create").expect("a backup");
     assert_eq!(target.run(&at, "verify").expect("it is good")[0]["verified"], true);
-    for line in ["del /app/a", "del /app/orders/1", "del /other", "put /app/b new", "put /app/c new"] {
+    for line in
+        ["del /app/a", "del /app/orders/1", "del /other", "put /app/b new", "put /app/c new"]
+    {
         succeeds(&at, line, &[]);
     }
 
@@ -142,7 +150,11 @@ fn prefix_and_cell_are_recovered_without_overwriting() {
     target.assert_fails(&at, "recover --prefix synod/", "belong to a lease or to Synod itself");
     target.assert_fails(&at, "recover --cell nowhere", "the backup has no cell");
     let other = Cluster::start(1);
-    target.assert_fails(&other.endpoints(), "recover --prefix /app/", "there is no cell \"orders\"");
+    target.assert_fails(
+        &other.endpoints(),
+        "recover --prefix /app/",
+        "there is no cell \"orders\"",
+    );
     fails_with(&other.endpoints(), "get /app/a", &[], "there is no key");
 }
 
@@ -181,7 +193,8 @@ fn bucket_is_recovered_with_its_tags_and_large_objects() {
 
 /// Returns the file in the volume `shop-data`.
 fn volume_file(cluster: &Cluster) -> PathBuf {
-    let mut volumes = std::fs::read_dir(cluster.nodes[0].dir.join("jobs/volumes")).expect("volumes");
+    let mut volumes =
+        std::fs::read_dir(cluster.nodes[0].dir.join("jobs/volumes")).expect("volumes");
     let name = |entry: &std::fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
     let volume = volumes.find_map(|entry| entry.ok().filter(|e| name(e).starts_with("shop-data.")));
     volume.expect("the volume exists").path().join("data/rows")
@@ -196,13 +209,15 @@ fn volumes_are_dumped_or_named_and_an_application_is_recovered() {
         "--env=SYNOD_BACKUP_DUMP=test ! -e {} || {{ echo no way >&2; exit 3; }}; cat data/rows",
         broken.display()
     );
-    let commands = [&dump, "--env=SYNOD_BACKUP_RESTORE=cat >data/rows", "--command", "sleep", "600"];
+    let commands =
+        [dump.as_str(), "--env=SYNOD_BACKUP_RESTORE=cat >data/rows", "--command", "sleep", "600"];
     succeeds(&at, &format!("deploy db {small} --volume shop-data:data"), &commands);
     succeeds(&at, &format!("deploy cache {small} --volume shop-cache --command sleep 600"), &[]);
     succeeds(&at, "route set shop.example shop-cache", &[]);
     let rows: String = (0..500_000).map(|n| n.to_string() + "\n").collect();
     std::fs::write(volume_file(&cluster), &rows).expect("a write");
-    let has_rows = || std::fs::read_to_string(volume_file(&cluster)).is_ok_and(|found| found == rows);
+    let has_rows =
+        || std::fs::read_to_string(volume_file(&cluster)).is_ok_and(|found| found == rows);
 
     let create = ["backup", "create", "--to", &target.path, "--key-file", &target.key];
     let output = shell::run(&at, &create);
@@ -235,6 +250,8 @@ fn volumes_are_dumped_or_named_and_an_application_is_recovered() {
     succeeds(&at, "job stop shop-db", &[]);
     let data = volume_file(&cluster).with_file_name("");
     std::fs::remove_dir_all(data).expect("the data exists");
-    wait_for("the stop", WITHIN, || target.run(&at, &format!("recover --service shop-db --backup {id}")));
+    wait_for("the stop", WITHIN, || {
+        target.run(&at, &format!("recover --service shop-db --backup {id}"))
+    });
     assert!(has_rows());
 }
