@@ -330,7 +330,8 @@ class Job(Blocking, of=aio.Job):
 class Jobs(Blocking, of=aio.Jobs):
     """The cluster's jobs. Sizes are bytes, or text such as "2GiB".
 
-    `options` takes any further flags of the command, such as `["--where", "rack=r7"]`.
+    `options` takes any further flags of the command, such as `["--where", "rack=r7"]`. Such a call
+    runs the `synod` command.
     """
 
     def run(
@@ -344,10 +345,11 @@ class Jobs(Blocking, of=aio.Jobs):
         memory: Union[int, str, None] = None,
         gpus: Optional[int] = None,
         env: Optional[Mapping[str, str]] = None,
+        application: Optional[str] = None,
         options: Sequence[str] = (),
     ) -> Job:
         """Submits a job of `count` tasks, as `synod job run --detach` does."""
-        return cast("Job", self._call("run", command, name=name, image=image, count=count, cores=cores, memory=memory, gpus=gpus, env=env, options=options))
+        return cast("Job", self._call("run", command, name=name, image=image, count=count, cores=cores, memory=memory, gpus=gpus, env=env, application=application, options=options))
 
     def deploy(
         self,
@@ -360,13 +362,14 @@ class Jobs(Blocking, of=aio.Jobs):
         memory: Union[int, str, None] = None,
         gpus: Optional[int] = None,
         env: Optional[Mapping[str, str]] = None,
+        application: Optional[str] = None,
         options: Sequence[str] = (),
     ) -> Job:
         """Starts or updates a service as `synod deploy` does, and waits until it is healthy.
 
         What you leave out stays as it is. `count` may be a range, such as "2..10".
         """
-        return cast("Job", self._call("deploy", name, command, image=image, count=count, cores=cores, memory=memory, gpus=gpus, env=env, options=options))
+        return cast("Job", self._call("deploy", name, command, image=image, count=count, cores=cores, memory=memory, gpus=gpus, env=env, application=application, options=options))
 
     def get(self, name: str) -> Job:
         """The job of this name. The cluster is not asked yet."""

@@ -74,7 +74,7 @@ R = TypeVar("R", bound=Message)
 class Request(Message, Generic[R]):
     """A message that is answered with `R`."""
 
-    _path: ClassVar[str]
+    _path: str
 
 
 class Call(Request[R]):
@@ -83,6 +83,20 @@ class Call(Request[R]):
 
 class Streaming(Request[R]):
     """A request with a stream of answers."""
+
+
+class Json(Message):
+    """An answer that has no message in the protocol."""
+
+    def __init__(self, fields: dict[str, Any]) -> None:
+        self.fields = fields
+
+
+class JsonCall(Call[Json]):
+    """A request that has no message in the protocol."""
+
+    def __init__(self, path: str, fields: dict[str, Any]) -> None:
+        self._path, self.fields = path, fields
 
 
 @functools.cache
@@ -111,6 +125,8 @@ def _set_fields(message: Message) -> dict[str, Any]:
 
 def encode(value: Any, of: Optional[Any] = None) -> Any:
     """What stands for a message, or for the value of a field of type `of`, in JSON."""
+    if isinstance(value, JsonCall):
+        return value.fields
     if isinstance(value, Message):
         kind: type = type(value)
         fields, types = _set_fields(value).items(), _types(kind)
@@ -140,5 +156,7 @@ def _decode(value: Any, of: Any) -> Any:
 
 def answer_to(request: Request[R], value: dict[str, Any]) -> R:
     """The answer to a request, from its JSON. Unknown fields are ignored."""
+    if isinstance(request, JsonCall):
+        return typing.cast(R, Json(value))
     kind: type = type(request)
     return typing.cast(R, _decode(value, _response(kind)))

@@ -1,90 +1,53 @@
-"""Jobs and deployments, by way of the `synod` command.
-
-The cluster has no call for them: a client checks a job, looks up its image and writes its record.
-The command does all that, and the wheel brings it in the version of this package.
-"""
+"""Jobs and deployments, through the nodes' job API."""
 
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import json
-import os
-import subprocess
 from collections.abc import Mapping, Sequence
-from typing import Optional, Union
+from typing import Any, Optional, Union
 
-from .. import _gevent
-from .._errors import Busy, Conflict, Denied, Error, Refused, Unavailable
+from .._errors import NOT_FOUND, UNIMPLEMENTED, Busy, Denied, Refused
+from .._job_spec import Changes, qualified
 from .._jobs import JobStatus, status_of
-from .._program import program
-from ._tasks import IN_CALLER, now
+from .._wire import JsonCall
+from ._command import arguments, flags, run_synod
+from ._tasks import now
 from ._transport import Transport
 
-#: Seconds between two looks at a job: at first, and at most.
-LOOK_FIRST = 0.1
-LOOK_MAX = 2.0
-
-_BY_PHRASE: tuple[tuple[str, type[Error]], ...] = (
-    ("no endpoint answers", Unavailable),
-    ("no answer within", Unavailable),
-    ("permission denied", Denied),
-    ("user name is empty", Denied),
-    ("has not ended", Conflict),
-)
+#: Seconds for which a node waits for a job to change, at most.
+WAIT_MAX = 2.0
+#: Attempts at a deployment that conflicts with other changes of the service.
+ATTEMPTS_MAX = 10
 
 
-async def _execute(argv: list[str], env: dict[str, str]) -> tuple[Optional[int], bytes, bytes]:
-    """Runs a program; its exit code, its output and its errors."""
-    if _gevent.is_active() and (in_caller := IN_CALLER.get(None)) is not None:
-        # gevent can wait for a child process only on the main thread.
-        done = await in_caller(
-            lambda: subprocess.run(argv, env=env, stdin=subprocess.DEVNULL, capture_output=True)
-        )
-        return done.returncode, done.stdout, done.stderr
-    process = await asyncio.create_subprocess_exec(
-        *argv, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE
-    )
+class _NeedsCommand(Exception):
+    """The node cannot do this, and the `synod` command may."""
+
+
+async def _call(transport: Transport, method: str, writes: bool = False, **fields: Any) -> Any:
+    request = JsonCall(f"/synod/v1/job/{method}", fields)
     try:
-        out, errors = await process.communicate()
-    except BaseException:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
+        return (await (transport.write(request) if writes else transport.read(request))).fields
+    except Refused as refused:
+        # Only root learns from an older node that a path does not exist.
+        is_hidden = isinstance(refused, Denied) and str(refused).startswith("etcdserver: perm")
+        if refused.code == UNIMPLEMENTED or is_hidden:
+            raise _NeedsCommand from refused
         raise
-    return process.returncode, out, errors
 
 
-async def _synod(transport: Transport, command: Sequence[str], *arguments: str) -> bytes:
-    """What the command prints. It asks the same cluster as the same user."""
-    variables = {**os.environ, **transport.settings.variables()}
-    argv = [
-        program(),
-        *command,
-        f"--endpoints={','.join(transport.endpoints)}",
-        f"--timeout={max(round(transport.timeout), 1)}",
-        *arguments,
-    ]
-    env = {name: value for name, value in variables.items() if value is not None}
-    code, out, errors = await _execute(argv, env)
-    if code == 0:
-        return out
-    text = errors.decode(errors="replace").strip().removeprefix("synod: ")
-    # Later lines have a program's own last words.
-    reason = text.partition("\n")[0]
-    kind = next((kind for phrase, kind in _BY_PHRASE if phrase in reason), Refused)
-    raise kind(text or f"synod {' '.join(command)} ended with code {code}")
-
-
-def _flags(env: Optional[Mapping[str, str]], **given: object) -> list[str]:
-    flags = [f"--{name}={value}" for name, value in given.items() if value is not None]
-    return flags + [f"--env={name}={value}" for name, value in (env or {}).items()]
-
-
-def _argv(command: Sequence[str], options: Sequence[str]) -> list[str]:
+def _check_words(command: Sequence[str], options: Sequence[str]) -> None:
     if isinstance(command, str) or isinstance(options, str):
         raise TypeError('give a list of words, such as ["sh", "-c", "echo hello"]')
-    return [*options, *(["--command", *command] if command else [])]
+
+
+def _failed(name: str, failure: dict[str, Any]) -> Refused:
+    where = f"{name}/{failure['task']} at {failure['node']}: " if failure["node"] else ""
+    text = f"version {failure.get('version', 0)} of {name} is unhealthy: {where}{failure['why']}"
+    return Refused(f"{text}\n{failure.get('stderr', '')}".strip())
 
 
 class Job:
@@ -100,37 +63,104 @@ class Job:
         """What it is called."""
         return self._name
 
+    async def _get(self, seen: Optional[str] = None, wait: float = WAIT_MAX) -> Any:
+        """The node's answer, once its fingerprint is no longer `seen` or after `wait` seconds."""
+        wait = max(min(wait, WAIT_MAX, self._transport.timeout / 6), 0)
+        try:
+            return await _call(
+                self._transport, "get", name=self._name, fingerprint=seen, wait_ms=int(wait * 1000)
+            )
+        except _NeedsCommand:
+            await asyncio.sleep(min(wait, 0.5) if seen else 0)
+            output = await run_synod(self._transport, ["job", "status"], "--output=json", self._name)
+            return {"status": json.loads(output), "fingerprint": "unknown"}
+
     async def status(self) -> JobStatus:
         """Its state, and that of each task."""
-        output = await _synod(self._transport, ["job", "status"], "--output=json", self._name)
-        return status_of(json.loads(output))
+        return status_of((await self._get())["status"])
 
     async def wait(self, timeout: Optional[float] = None) -> JobStatus:
         """Waits until it has ended, well or not. After `timeout` seconds, `Busy` is raised."""
-        begun, pause = now(), LOOK_FIRST
-        while not (status := await self.status()).ended:
-            if timeout is not None and now() - begun >= timeout:
+        begun, answer = now(), await self._get()
+        while not (status := status_of(answer["status"])).ended:
+            left = WAIT_MAX if timeout is None else begun + timeout - now()
+            if left <= 0:
                 advice = "wait longer, or stop it"
                 raise Busy(f"job {self._name!r} still {status.state} after {timeout} s: {advice}")
-            await asyncio.sleep(pause)
-            pause = min(pause * 1.5, LOOK_MAX)
+            answer = await self._get(answer["fingerprint"], left)
         return status
+
+    async def _wait_healthy(self, version: int) -> None:
+        answer = await self._get()
+        while True:
+            rollout = answer["status"]["rollout"] or {}
+            if rollout.get("failed", {}).get("version") == version:
+                raise _failed(self._name, rollout["failed"])
+            is_stopped = answer["status"]["state"] in ("stopping", "stopped")
+            if is_stopped or rollout.get("version") != version:
+                raise Refused(f"{self._name} was stopped or changed before it became healthy")
+            if answer.get("is_healthy"):
+                return
+            # If there is a previous version, the scheduler decides whether to roll back.
+            if answer.get("failure") and "before" not in rollout:
+                raise _failed(self._name, answer["failure"])
+            answer = await self._get(answer["fingerprint"])
+
+    async def _output(self, task: int, stderr: bool) -> bytes:
+        """All that the task's latest run has written."""
+        pieces: list[bytes] = []
+        run, offset = None, 0
+        while True:
+            part = await _call(
+                self._transport, "output", name=self._name, task=task, stderr=stderr, offset=offset
+            )
+            if part["run"] is None:
+                raise _NeedsCommand
+            if run not in (None, part["run"]):
+                pieces, run, offset = [], None, 0
+            elif data := base64.b64decode(part["data"]):
+                pieces.append(data)
+                run, offset = part["run"], part["offset"] + len(data)
+            else:
+                return b"".join(pieces)
+
+    async def _instances_output(self, status: JobStatus) -> bytes:
+        lines: list[bytes] = []
+        for task in status.tasks:
+            prefix = f"{task.number}| ".encode() if len(status.tasks) > 1 else b""
+            for stderr in (False, True) if task.node else ():
+                written = await self._output(task.number, stderr)
+                lines += (prefix + line + b"\n" for line in written.splitlines())
+        return b"".join(lines)
 
     async def logs(self, task: Optional[int] = None, *, stderr: bool = False) -> str:
         """What a task has written so far. The default is task 0, or all of a deployment."""
-        flags = _flags(None, task=task) + ["--stderr"] * stderr
-        written = await _synod(self._transport, ["job", "logs"], *flags, self._name)
+        try:
+            if task is None and not stderr and (status := await self.status()).details["rollout"]:
+                written = await self._instances_output(status)
+            else:
+                written = await self._output(task or 0, stderr)
+        except _NeedsCommand:
+            words = flags(None, task=task) + ["--stderr"] * stderr
+            written = await run_synod(self._transport, ["job", "logs"], *words, self._name)
         return written.decode(errors="replace")
 
     async def stop(self) -> None:
         """Asks its tasks to end, and kills them after five seconds."""
-        await _synod(self._transport, ["job", "stop"], self._name)
+        try:
+            await _call(self._transport, "stop", writes=True, name=self._name)
+        except _NeedsCommand:
+            await run_synod(self._transport, ["job", "stop"], self._name)
+            return
+        with contextlib.suppress(Busy):
+            await self.wait(self._transport.timeout)
 
 
 class Jobs:
     """The cluster's jobs. Sizes are bytes, or text such as "2GiB".
 
-    `options` takes any further flags of the command, such as `["--where", "rack=r7"]`.
+    `options` takes any further flags of the command, such as `["--where", "rack=r7"]`. Such a call
+    runs the `synod` command.
     """
 
     def __init__(self, transport: Transport) -> None:
@@ -147,14 +177,19 @@ class Jobs:
         memory: Union[int, str, None] = None,
         gpus: Optional[int] = None,
         env: Optional[Mapping[str, str]] = None,
+        application: Optional[str] = None,
         options: Sequence[str] = (),
     ) -> Job:
         """Submits a job of `count` tasks, as `synod job run --detach` does."""
-        flags = _flags(
-            env, name=name, image=image, count=count, cores=cores, memory=memory, gpus=gpus
-        )
-        argv = ["--detach", "--output=json", *flags, *_argv(command, options)]
-        output = await _synod(self._transport, ["job", "run"], *argv)
+        _check_words(command, options)
+        changes = Changes(command, image, count, cores, memory, gpus, env, application)
+        if not options:
+            spec = changes.batch_job(name)
+            with contextlib.suppress(_NeedsCommand):
+                await _call(self._transport, "submit", writes=True, job=spec)
+                return self.get(spec["name"])
+        words = [*flags(None, name=name), *_words(changes, options)]
+        output = await run_synod(self._transport, ["job", "run", "--detach", "--output=json"], *words)
         return self.get(json.loads(output)["job"])
 
     async def deploy(
@@ -168,16 +203,40 @@ class Jobs:
         memory: Union[int, str, None] = None,
         gpus: Optional[int] = None,
         env: Optional[Mapping[str, str]] = None,
+        application: Optional[str] = None,
         options: Sequence[str] = (),
     ) -> Job:
         """Starts or updates a service as `synod deploy` does, and waits until it is healthy.
 
         What you leave out stays as it is. `count` may be a range, such as "2..10".
         """
-        job = self.get(name)
-        flags = _flags(env, image=image, count=count, cores=cores, memory=memory, gpus=gpus)
-        await _synod(self._transport, ["deploy", name], *flags, *_argv(command, options))
+        _check_words(command, options)
+        changes = Changes(command, image, count, cores, memory, gpus, env, application)
+        job = self.get(qualified(application, name))
+        is_file = "/" in name or name.endswith((".hcl", ".nomad", ".yaml", ".yml"))
+        if not options and not is_file:
+            with contextlib.suppress(_NeedsCommand):
+                await job._wait_healthy(await self._deploy(job.name, changes))
+                return job
+        await run_synod(self._transport, ["deploy", name], *_words(changes, options))
         return job
+
+    async def _deploy(self, name: str, changes: Changes) -> int:
+        """Stores the changed spec; its version."""
+        for _ in range(ATTEMPTS_MAX):
+            current, revision = None, 0
+            try:
+                answer = await _call(self._transport, "get", name=name)
+                spec, revision = answer["status"]["job"], answer["revision"]
+                current = spec if spec.get("stays") else None
+            except Refused as refused:
+                if refused.code != NOT_FOUND:
+                    raise
+            spec = changes.service(name, current)
+            with contextlib.suppress(Busy):
+                done = await _call(self._transport, "deploy", writes=True, job=spec, revision=revision)
+                return int(done["version"])
+        raise Busy(f"job {name!r} was changed concurrently; try again")
 
     def get(self, name: str) -> Job:
         """The job of this name. The cluster is not asked yet."""
@@ -185,5 +244,19 @@ class Jobs:
 
     async def all(self) -> list[JobStatus]:
         """All jobs that the cluster remembers, the latest last."""
-        output = await _synod(self._transport, ["job", "list"], "--output=json")
-        return [status_of(json.loads(line)) for line in output.splitlines()]
+        jobs: list[Any] = []
+        try:
+            after = ""
+            while after is not None:
+                page = await _call(self._transport, "list", after=after)
+                jobs, after = jobs + page["jobs"], page["next"]
+        except _NeedsCommand:
+            output = await run_synod(self._transport, ["job", "list"], "--output=json")
+            jobs = [json.loads(line) for line in output.splitlines()]
+        return [status_of(job) for job in sorted(jobs, key=lambda job: job["submitted_ms"])]
+
+
+def _words(changes: Changes, options: Sequence[str]) -> list[str]:
+    """The arguments of `synod job run` or `synod deploy` that make these changes."""
+    given = {name: value for name, value in vars(changes).items() if name != "command"}
+    return [*flags(**given), *arguments(changes.command, options)]

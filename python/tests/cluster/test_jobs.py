@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import unittest.mock
 import urllib.request
 
 import synod
@@ -46,6 +47,22 @@ class Jobs(OnOneNode):
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with direct.open(f"{self.cluster.proxy_url}/web/") as answer:
             self.assertEqual(answer.read(), b"hello\n")
+
+    def test_jobs_need_no_command_unless_options_are_given(self) -> None:
+        jobs, script = self.client.jobs, 'echo "$A $B"; exec "$0" -m http.server $PORT -b 127.0.0.1'
+        with unittest.mock.patch("synod.aio._command.program", side_effect=AssertionError):
+            once = jobs.run(["echo", "hi"], name="once", cores=0.1, application="shop")
+            self.assertEqual(once.wait(PATIENCE).details["application"], "shop")
+            self.assertEqual((once.name, once.logs()), ("shop-once", "hi\n"))
+            web = jobs.deploy("api", ["sh", "-c", script, sys.executable], env={"A": "1"})
+            self.addCleanup(web.stop)
+            jobs.deploy("api", env={"B": "2"}, count="2..3")
+            self.assertIn("1| 1 2\n", web.logs())
+            with self.assertRaisesRegex(synod.Refused, "(?s)version 3 of api is unhealthy.*oops"):
+                jobs.deploy("api", ["sh", "-c", "echo oops >&2; exit 7"])
+            self.assertLessEqual({"shop-once", "api"}, {one.name for one in jobs.all()})
+        placed = jobs.run(["true"], cores=0.1, options=["--where", "node=n1"])
+        self.assertEqual(placed.wait(PATIENCE).state, "done")
 
     def test_one_program_at_a_time_has_the_gpu(self) -> None:
         client = self.client

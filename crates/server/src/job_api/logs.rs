@@ -32,13 +32,18 @@ const BYTES_MAX: usize = 4 << 10;
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Returns the settings for reading output: they trust the cluster's authority, and prove nothing.
+pub(super) fn output_access(settings: &Settings) -> Access {
+    let authorities = [&settings.trusted_ca_file, &settings.peer_trusted_ca_file];
+    let trusting = |file: &std::path::PathBuf| Access::default().with_tls(file, None).ok();
+    authorities.into_iter().find_map(trusting).unwrap_or_default()
+}
+
 /// Registers the page and the ticket endpoints.
 pub(crate) fn route(router: &mut Router, keyspace: &Keyspace, settings: &Settings) {
     tickets::route(router, keyspace);
     let keyspace = keyspace.clone();
-    let authorities = [&settings.trusted_ca_file, &settings.peer_trusted_ca_file];
-    let trusting = |file: &std::path::PathBuf| Access::default().with_tls(file, None).ok();
-    let access = authorities.into_iter().find_map(trusting).unwrap_or_default();
+    let access = output_access(settings);
     router.route(LOGS_PATH, job_agent::permission, move |request: Request, caller: Caller| {
         let (replica, access) = (Replica::of(&keyspace), access.clone());
         let job = requested_job(&request).unwrap_or_default();
@@ -88,16 +93,28 @@ async fn fetch_tail(
     query: &str,
     stream: OutputStream,
 ) -> Option<String> {
-    let path = format!("{OUTPUT_PATH}?{query}&stream={}&last={BYTES_MAX}", stream.name());
+    let query = format!("{query}&stream={}&last={BYTES_MAX}", stream.name());
+    let (_, bytes) = fetch_output(access, at, &query, RESPONSE_BYTES_MAX).await?;
+    let last = &bytes[bytes.len().saturating_sub(BYTES_MAX)..];
+    Some(String::from_utf8_lossy(last).into_owned())
+}
+
+/// Fetches a part of a run's output, and returns it with its offset.
+pub(super) async fn fetch_output(
+    access: &Access,
+    at: &str,
+    query: &str,
+    bytes_max: u64,
+) -> Option<(u64, Vec<u8>)> {
+    let path = format!("{OUTPUT_PATH}?{query}");
     // In a cluster without tickets, a worker's address contains its key.
     let auth_header = access
         .header_at(at)
         .map_or(String::new(), |auth_header| format!("Authorization: {auth_header}\r\n"));
     let (from, to) = tokio::io::split(access.dial(at, "http/1.1").await.ok()?);
-    let bounded = tokio::io::join(from.take(RESPONSE_BYTES_MAX), to);
+    let bounded = tokio::io::join(from.take(bytes_max), to);
     let (status, head, bytes) =
         read_page(bounded, address_of(at), &path, &auth_header).await.ok()?;
-    let is_output = status == 200 && head.lines().any(|line| line.starts_with(OFFSET_HEADER));
-    let last = &bytes[bytes.len().saturating_sub(BYTES_MAX)..];
-    is_output.then(|| String::from_utf8_lossy(last).into_owned())
+    let offset = head.lines().find_map(|line| line.strip_prefix(OFFSET_HEADER)?.strip_prefix(':'));
+    Some((offset.filter(|_| status == 200)?.trim().parse().ok()?, bytes))
 }

@@ -1,6 +1,9 @@
 //! The job API's methods that read.
 
+use super::logs::fetch_output;
 use super::service::JobApi;
+use super::tickets::{self, TicketSigner};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,6 +15,18 @@ use tokio::time::Instant;
 
 /// The least time between two looks at a scope while other keys change.
 const LOOK_INTERVAL: Duration = Duration::from_millis(25);
+/// Limits on fetching a part of a task's output from its node.
+const OUTPUT_BYTES_MAX: u64 = 8 << 20;
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Deserialize, Default)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct OutputRequest {
+    name: String,
+    task: u32,
+    stderr: bool,
+    offset: u64,
+}
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -124,7 +139,8 @@ impl JobApi {
                     "status": view.status_json(stored, now_ms()),
                     "revision": stored.modified,
                     "fingerprint": fingerprint(&entries),
-                    "healthy": is_service.then(|| view.healthy_count(&stored.record)),
+                    "is_healthy": is_service && !stored.record.rollout.in_progress
+                        && view.healthy_count(&stored.record) == view.desired_count(&stored.record.job),
                     "failure": is_service.then(|| view.failure(&stored.record, now_ms())),
                 }))
             })
@@ -149,6 +165,33 @@ impl JobApi {
             })
         });
         list.await
+    }
+
+    /// Returns the next part of the output of a task's latest run. `run` is null if the task has not
+    /// run, or if this node cannot fetch its output.
+    pub(super) async fn output(
+        &self,
+        OutputRequest { name, task, stderr, offset }: OutputRequest,
+        caller: &Caller,
+    ) -> Result<Value, JobError> {
+        let location = self.with_state(caller, move |replica, rights| {
+            let scope = Scope::Job(name.clone());
+            let view = rights.with_visibility(|visibility| replica.view(&scope, visibility))?;
+            view.jobs.get(&name).ok_or_else(|| JobError::NotFound(name.clone()))?;
+            Ok(view.output_location(&name, task))
+        });
+        let Some((address, run)) = location.await? else { return Ok(json!({ "run": null })) };
+        let ticket = tickets::issue(&TicketSigner::of(&self.keyspace), &run, now_ms());
+        let (ticket, stream) = (ticket.unwrap_or_default(), if stderr { "stderr" } else { "stdout" });
+        let encoded: String = form_urlencoded::byte_serialize(run.as_bytes()).collect();
+        let query = format!("task={encoded}&ticket={ticket}&stream={stream}&from={offset}");
+        let fetch = fetch_output(&self.output_access, &address, &query, OUTPUT_BYTES_MAX);
+        Ok(match tokio::time::timeout(OUTPUT_TIMEOUT, fetch).await {
+            Ok(Some((offset, bytes))) => {
+                json!({ "run": run, "offset": offset, "data": BASE64_STANDARD.encode(bytes) })
+            }
+            _ => json!({ "run": null }),
+        })
     }
 
     /// Runs the scheduler for a job without writing anything.

@@ -24,6 +24,8 @@ pub(crate) struct JobApi {
     pub(super) keyspace: Keyspace,
     /// The authority that signed the certificate of the image registry.
     pub(super) registry_ca: Option<PathBuf>,
+    /// How to reach the nodes and workers that keep output.
+    pub(super) output_access: synod_client::Access,
     /// In-process connection to the APIs, set once the listeners are open.
     pub(super) in_process: Arc<OnceLock<InProcess>>,
 }
@@ -91,7 +93,7 @@ impl JobApi {
         let authorities = [&settings.trusted_ca_file, &settings.peer_trusted_ca_file];
         let registry_ca =
             authorities.into_iter().find(|file| !file.as_os_str().is_empty()).cloned();
-        let api = JobApi { keyspace: keyspace.clone(), registry_ca, in_process: Arc::default() };
+        let api = JobApi { keyspace: keyspace.clone(), registry_ca, output_access: super::logs::output_access(settings), in_process: Arc::default() };
         let shared = api.clone();
         router.route(JOB_API_PATH, permission, move |request: Request, caller: Caller| {
             shared.clone().handle(request, caller)
@@ -152,6 +154,7 @@ impl JobApi {
             "read" => json!(self.read(parse(request)?, caller).await?),
             "get" => self.get(parse(request)?, caller).await?,
             "list" => self.list(parse(request)?, caller).await?,
+            "output" => self.output(parse(request)?, caller).await?,
             "plan" => self.plan(parse(request)?, caller).await?,
             "image" => self.image(parse(request)?, caller).await?,
             "submit" | "deploy" | "revert" | "stop" | "remove-volume" => {

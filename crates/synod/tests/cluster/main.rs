@@ -1,6 +1,7 @@
 //! Clusters of real processes, real clients and faults: `cargo xtask test --cluster`.
 
 mod alerts;
+mod applications;
 mod backup;
 mod catch_up;
 mod cells;

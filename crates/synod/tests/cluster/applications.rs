@@ -1,0 +1,371 @@
+//! Applications and the job API: what a team's role can do, what commands read, and older nodes.
+
+use crate::common::http::try_http;
+use crate::common::shell::{synod, text, until};
+use crate::common::{Cluster, block_on, etcdctl, output};
+use crate::objects::url;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use synod_client::{Change, Client};
+use synod_jobs::{Job, JobConstraint};
+use synod_testkit::skip;
+
+/// Runs commands as one user, whose password is its name. An empty name means no user.
+struct User<'a> {
+    endpoints: &'a str,
+    name: &'a str,
+}
+
+impl User<'_> {
+    /// Runs a command whose words are separated by spaces, and returns all that it printed.
+    fn run(&self, line: &str) -> Result<String, String> {
+        let mut words: Vec<&str> = line.split(' ').collect();
+        let login = format!("--user={0}:{0}", self.name);
+        if !self.name.is_empty() {
+            words.insert(1, &login);
+        }
+        let done = synod(self.endpoints, &words).output().expect("synod runs");
+        let printed = text(&done.stdout) + &text(&done.stderr);
+        if done.status.success() { Ok(printed) } else { Err(printed) }
+    }
+
+    #[track_caller]
+    fn ok(&self, line: &str) -> String {
+        self.run(line).unwrap_or_else(|why| panic!("{}: synod {line}: {why}", self.name))
+    }
+
+    #[track_caller]
+    fn fails(&self, line: &str, reason: &str) {
+        let result = self.run(line);
+        let is_refused = result.as_ref().is_err_and(|why| why.contains(reason));
+        assert!(is_refused, "{}: synod {line}: expected {reason:?}, got {result:?}", self.name);
+    }
+
+    fn status(&self, job: &str) -> Value {
+        let printed = self.ok(&format!("job status {job} --output json"));
+        serde_json::from_str(&printed).expect(&printed)
+    }
+
+    /// Requests a page of the node, and returns the status.
+    fn get(&self, path: &str) -> u16 {
+        let login = BASE64_STANDARD.encode(format!("{0}:{0}", self.name));
+        let headers = format!("Authorization: Basic {login}\r\n");
+        let address = self.endpoints.trim_start_matches("http://");
+        try_http(address, "GET", path, &headers, b"").expect("a response").0
+    }
+
+    /// Sends a request to the image registry, and returns the status.
+    fn registry(&self, cluster: &Cluster, method: &str, path: &str, body: &[u8]) -> u16 {
+        let keys = self.ok(&format!("object key {}", self.name));
+        let pair: Vec<&str> =
+            keys.split_whitespace().filter_map(|pair| Some(pair.split_once('=')?.1)).collect();
+        let headers = format!(
+            "Authorization: Basic {}\r\nContent-Type: application/vnd.oci.image.manifest.v1+json\r\n",
+            BASE64_STANDARD.encode(pair[..2].join(":"))
+        );
+        let address = url(cluster, 0);
+        let address = address.trim_start_matches("http://");
+        try_http(address, method, path, &headers, body).expect("a response").0
+    }
+
+    /// Pushes an image without layers as `NAME:1`, and returns the status of the last request.
+    fn push(&self, cluster: &Cluster, name: &str) -> u16 {
+        let config = json!({ "config": { "Cmd": [self.name], "Volumes": { "/data": {} } } });
+        let config = config.to_string().into_bytes();
+        let digest = format!("sha256:{:x}", Sha256::digest(&config));
+        let upload = format!("/v2/{name}/blobs/uploads/?digest={digest}");
+        self.registry(cluster, "POST", &upload, &config);
+        let config = json!({ "digest": digest, "size": config.len() });
+        let manifest = json!({ "schemaVersion": 2, "config": config, "layers": [] }).to_string();
+        self.registry(cluster, "PUT", &format!("/v2/{name}/manifests/1"), manifest.as_bytes())
+    }
+}
+
+fn wait_for_node(user: &User<'_>) {
+    until("a node that takes jobs", || user.run("job nodes").is_ok_and(|all| all.contains("n0")));
+}
+
+/// Starts a node with two cores, on which `ann` has the application `shop`, `bob` has `blog`, `cy`
+/// has `wiki` for containers only, and `dan` may look at `shop`.
+fn start_with_teams() -> Cluster {
+    let settings = ["--jobs", "--job-offer", "cores=2", "--bcrypt-cost", "4"];
+    let cluster =
+        Cluster::with_settings(1, &[&settings[..], &["--listen-s3-urls", "http://127.0.0.1:0"]].concat());
+    let endpoints = cluster.endpoints();
+    let admin = User { endpoints: &endpoints, name: "" };
+    wait_for_node(&admin);
+    for name in ["root", "ann", "bob", "cy", "dan"] {
+        let login = format!("{name}:{name}");
+        assert!(output(&etcdctl(), &["--endpoints", &endpoints, "user", "add", &login]).0);
+    }
+    for (user, grant) in [
+        ("ann", "shop --host shop.example --unconfined"),
+        ("bob", "blog --host blog.example --unconfined"),
+        ("cy", "wiki --image postgres"),
+        ("dan", "shop --read-only"),
+    ] {
+        admin.ok(&format!("role grant-application {user}-role {grant}"));
+        admin.ok(&format!("user grant-role {user} {user}-role"));
+    }
+    admin.ok("role grant-application other shop-eu");
+    admin.ok("auth enable");
+    cluster
+}
+
+const DENIED: &str = "permission denied";
+
+/// Checks that `ann` finds nothing of the service `blog-web`, and cannot change it.
+fn check_jobs_are_apart(ann: &User<'_>, bob: &User<'_>) {
+    for command in ["status blog-web", "logs blog-web", "logs blog-web --earlier", "restart blog-web"] {
+        ann.fails(&format!("job {command}"), "there is no job");
+    }
+    ann.fails("job run --like blog-web --command env", "there is no service");
+    assert!(!ann.ok("job list").contains("blog") && !ann.ok("volume list").contains("blog"));
+    let token = &bob.status("blog-web")["tasks"][0]["record"]["state"]["token"];
+    for page in ["output?task=blog-web.0.", "ticket?task=blog-web.0.", "logs?job=blog-web&x="] {
+        let path = format!("/synod/job/{page}{token}");
+        assert_eq!((ann.get(&path), bob.get(&path)), (403, 200), "{path}");
+    }
+    assert_eq!(ann.get("/synod/jobs"), 403);
+    for line in [
+        "job stop blog-web",
+        "job revert blog-web",
+        "job drain n0",
+        "job nodes",
+        "job queue shop --min 100%",
+        "get synod/job/job/blog-web",
+        "deploy blog-web --detach --command true",
+        "deploy web --application blog --detach --command true",
+        "job run --detach --command true",
+    ] {
+        ann.fails(line, DENIED);
+    }
+    ann.fails("job run --application shop --name eu-web --command true", "another application");
+}
+
+/// Checks that `ann` cannot use the secret, the volume, the image or the host of `blog`.
+fn check_resources_are_apart(cluster: &Cluster, ann: &User<'_>, bob: &User<'_>) {
+    let deploy = |flags: &str| format!("deploy x --application shop --detach --anyway {flags}");
+    ann.fails("file get blog/password", DENIED);
+    ann.fails(&deploy("--env-from P=blog/password --command env"), "may read the file");
+    ann.fails(&deploy("--volume blog-data --command ls"), "belongs to another application");
+    ann.fails(&deploy("--volume blog-new --command ls"), "must start with");
+    ann.fails("volume remove blog-data", "there is no volume");
+
+    until("the registry", || bob.push(cluster, "blog/web") == 201);
+    assert_eq!((ann.push(cluster, "blog/web"), ann.push(cluster, "shop/web")), (403, 201));
+    for (method, path) in [
+        ("GET", "/v2/blog/web/manifests/1"),
+        ("DELETE", "/v2/blog/web/manifests/1"),
+        ("GET", "/v2/blog/web/tags/list"),
+        ("GET", "/v2/_catalog"),
+    ] {
+        assert_eq!(ann.registry(cluster, method, path, b""), 403, "{method} {path}");
+    }
+    ann.fails(&deploy("--image blog/web:1"), "needs READ");
+
+    ann.fails(&deploy("--host blog.example/x --command true"), DENIED);
+    ann.fails("route set blog.example shop-web", DENIED);
+    ann.fails("route set shop.example blog-web", DENIED);
+    ann.fails("route remove blog.example", "there is no route");
+    ann.ok("route set shop.example/a shop-web");
+    let routes = ann.ok("route list");
+    assert!(routes.contains("shop.example/a") && !routes.contains("blog"), "{routes}");
+    ann.ok("route remove shop.example/a");
+}
+
+/// Checks that `ann`'s highest priority takes room from her own job, and none from `blog`'s.
+fn check_priority_is_confined(ann: &User<'_>, bob: &User<'_>) {
+    let run = |name: &str, flags: &str| format!("job run --detach --name {name} {flags} --command sleep 600");
+    bob.ok(&run("batch", "--application blog --priority 0 --cores 1"));
+    ann.ok(&run("batch", "--application shop --priority 0 --cores 0.5"));
+    until("both jobs", || {
+        bob.status("blog-batch")["running"] == 1 && ann.status("shop-batch")["running"] == 1
+    });
+    ann.fails(&run("big", "--application shop --priority 100"), "--queue shop");
+    ann.fails(&run("big", "--application shop --queue blog"), "--queue shop");
+    ann.ok(&run("big", "--application shop --queue shop --priority 100 --cores 1.5"));
+    let why = ann.ok("job status shop-big");
+    assert!(why.contains("waits") && !why.contains("blog"), "{why}");
+    let plan = ann.ok("job plan --application shop --queue shop --priority 100 --cores 1.5 --command true");
+    assert!(plan.contains("would wait") && !plan.contains("blog"), "{plan}");
+    // The scheduler considers `shop-big` before this job, so it has decided by the time this runs.
+    ann.ok(&run("small", "--application shop --queue shop --priority 90 --cores 0.7"));
+    until("the preemption within shop", || ann.status("shop-small")["running"] == 1);
+    assert_eq!(ann.status("shop-big")["waiting"], 1);
+    let task = &bob.status("blog-batch")["tasks"][0]["record"];
+    assert!(task["state"]["state"] == "running" && task["before"].is_null(), "{task}");
+}
+
+#[test]
+fn a_team_cannot_read_change_or_evict_another_application() {
+    let cluster = start_with_teams();
+    let endpoints = cluster.endpoints();
+    let [root, ann, bob, dan] =
+        ["root", "ann", "bob", "dan"].map(|name| User { endpoints: &endpoints, name });
+    let program = cluster.dir().join("web.sh");
+    std::fs::write(&program, "echo password=$P; exec sleep 600").expect("a script");
+    for (user, application) in [(&ann, "shop"), (&bob, "blog")] {
+        user.ok(&format!("file set {application}/password {application}-secret --parents"));
+        user.ok(&format!(
+            "deploy web --application {application} --no-port --volume {application}-data \
+             --env-from P={application}/password --command sh {}",
+            program.display()
+        ));
+        let logs = format!("job logs {application}-web");
+        until("its output", || user.ok(&logs).contains(&format!("password={application}-secret")));
+    }
+    bob.ok("route set blog.example blog-web");
+    let before = bob.status("blog-web");
+
+    check_jobs_are_apart(&ann, &bob);
+    check_resources_are_apart(&cluster, &ann, &bob);
+    check_priority_is_confined(&ann, &bob);
+    assert_eq!(bob.status("blog-web"), before);
+    assert!(bob.ok("route list").contains("blog-web"));
+    assert!(cluster.log(0).lines().any(|line| {
+        line.contains("event=\"job\" user=\"ann\"") && line.contains("key=\"shop-web\"")
+    }));
+
+    assert!(dan.ok("job logs shop-web").contains("password="));
+    dan.fails("job stop shop-web", DENIED);
+    dan.fails("file get shop/password", DENIED);
+    let listed = root.ok("job list --application blog");
+    assert!(listed.contains("blog-web") && !listed.contains("shop"), "{listed}");
+
+    ann.ok("job stop shop-web");
+    ann.ok("volume remove shop-data");
+    root.ok("role revoke-application ann-role shop");
+    ann.fails("job list", DENIED);
+}
+
+#[test]
+fn a_confined_team_runs_only_isolated_containers_of_its_images() {
+    let cluster = start_with_teams();
+    let endpoints = cluster.endpoints();
+    let [root, cy] = ["root", "cy"].map(|name| User { endpoints: &endpoints, name });
+    cy.fails("job run --application wiki --command true", "only isolated containers");
+    until("the registry", || root.push(&cluster, "postgres") == 201);
+    assert_eq!((cy.push(&cluster, "postgres"), cy.push(&cluster, "wiki")), (403, 201));
+    // No node has this attribute, so the images are never started.
+    cy.ok("deploy db --application wiki --image postgres:1 --where absent=1 --anyway --detach");
+    let job = &cy.status("wiki-db")["job"];
+    assert!(job["image"]["digest"].is_string() && job["isolation"]["names"][0] == "db", "{job}");
+
+    let file = cluster.dir().join("compose.yaml");
+    std::fs::write(&file, "name: wiki\nservices:\n  web:\n    image: wiki:1\n").expect("a file");
+    let plan = cy.ok(&format!("deploy {} --dry-run --anyway --output json", file.display()));
+    assert!(plan.contains("\"wiki-web\"") && plan.contains("sha256:"), "{plan}");
+
+    // What an administrator has deployed can be restarted, but not turned into something else.
+    root.ok("deploy agent --application wiki --no-port --command sleep 600");
+    cy.ok("job restart wiki-agent");
+    cy.fails("deploy wiki-agent --command env", "only isolated containers");
+}
+
+/// Forwards connections to `target`. Returns its own address, and the bytes that clients have read.
+fn count_bytes(target: &str) -> (String, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = listener.local_addr().expect("an address").to_string();
+    let (target, count) = (target.trim_start_matches("http://").to_owned(), Arc::default());
+    let copy = |from: &TcpStream, to: &TcpStream, count: Arc<AtomicUsize>| {
+        let [mut from, mut to] = [from, to].map(|end| end.try_clone().expect("a socket"));
+        std::thread::spawn(move || {
+            let mut buffer = [0; 16 << 10];
+            while let Ok(length @ 1..) = from.read(&mut buffer) {
+                count.fetch_add(length, SeqCst);
+                if to.write_all(&buffer[..length]).is_err() {
+                    break;
+                }
+            }
+            let _ = to.shutdown(Shutdown::Both);
+        });
+    };
+    let read = Arc::clone(&count);
+    std::thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let Ok(server) = TcpStream::connect(&target) else { return };
+            copy(&client, &server, Arc::default());
+            copy(&server, &client, Arc::clone(&read));
+        }
+    });
+    (address, count)
+}
+
+/// Stores jobs that wait for a node, as a program does that writes their keys.
+fn add_waiting_jobs(cluster: &Cluster, numbers: std::ops::Range<usize>) {
+    let absent = JobConstraint { attribute: "absent".into(), equals: true, value: "1".into() };
+    let put = |number: usize| {
+        let (name, constraints) = (format!("other-{number}"), vec![absent.clone()]);
+        let key = format!("synod/job/job/{name}");
+        let job = Job { name, command: vec!["true".into()], constraints, ..Job::default() };
+        Change::Put(key, json!({ "job": job, "submitted_ms": 1 }).to_string().into(), 0)
+    };
+    let changes: Vec<Change> = numbers.map(put).collect();
+    block_on(async {
+        let client = Client::connect([cluster.endpoint(0)]).await.expect("a client");
+        for batch in changes.chunks(125) {
+            client.write_if(Vec::new(), batch.to_vec(), None).await.expect("a write");
+        }
+    });
+}
+
+#[test]
+fn commands_read_no_more_with_5000_other_jobs_than_with_50() {
+    let cluster = Cluster::with_settings(1, &["--jobs"]);
+    let (endpoints, count) = count_bytes(&cluster.endpoint(0));
+    let user = User { endpoints: &endpoints, name: "" };
+    wait_for_node(&user);
+    let measure = |name: &str| {
+        let deploy = format!("deploy {name} --no-port --priority 60 --command sleep 600");
+        [deploy, format!("job status {name}")].map(|line| {
+            let before = count.load(SeqCst);
+            user.ok(&line);
+            count.load(SeqCst) - before
+        })
+    };
+    add_waiting_jobs(&cluster, 0..50);
+    let few = measure("first");
+    add_waiting_jobs(&cluster, 50..5_000);
+    let many = measure("later");
+    println!("bytes read by deploy and job status: {few:?} with 50 jobs, {many:?} with 5,000");
+    assert!(many[0] <= 2 * few[0] && many[1] <= 2 * few[1], "{few:?} {many:?}");
+    assert_eq!(user.ok("job list --timeout 60").lines().count(), 5_002);
+}
+
+#[test]
+fn commands_work_against_a_node_without_the_job_api() {
+    let Some(previous) = std::env::var_os("SYNOD_OLDER").map(PathBuf::from) else {
+        skip("needs the previous release in SYNOD_OLDER (cargo xtask test --cluster builds it)");
+    };
+    let mut cluster = Cluster::prepare(1, &["--jobs", "--bcrypt-cost", "4"]);
+    cluster.program = Some(previous);
+    cluster.start_all();
+    let endpoints = cluster.endpoints();
+    let [admin, ann] = ["", "ann"].map(|name| User { endpoints: &endpoints, name });
+    wait_for_node(&admin);
+    assert!(admin.ok("job run --name once --cores 0.1 --command echo hello").contains("hello"));
+    admin.fails("job run --application shop --cores 0.1 --command true", "older release");
+    for line in [
+        "user add root:root",
+        "user add ann:ann",
+        "role add jobs",
+        "role grant-permission jobs readwrite synod/job/ --prefix",
+        "user grant-role ann jobs",
+        "auth enable",
+    ] {
+        let words: Vec<&str> = ["--endpoints", &endpoints].into_iter().chain(line.split(' ')).collect();
+        assert!(output(&etcdctl(), &words).0, "{line}");
+    }
+    ann.ok("deploy web --detach --command sleep 600");
+    assert!(ann.ok("job plan --cores 0.1 --command true").contains("would"));
+    ann.ok("job stop web");
+    let listed = ann.ok("job list");
+    assert!(listed.contains("once") && listed.contains("web"), "{listed}");
+}
