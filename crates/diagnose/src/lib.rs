@@ -10,6 +10,7 @@
 mod addresses;
 mod cause;
 mod cells;
+mod certificates;
 mod client_errors;
 mod correlation;
 mod diagnosis;
@@ -35,6 +36,7 @@ mod workers;
 mod zookeeper;
 
 pub use cause::{Cause, ReportedCause};
+pub use certificates::{CERTIFICATES, CertificateRecord};
 pub use diagnosis::{
     Certainty, Diagnosis, GRACEFUL_STOP, Incident, Warning, analyze, analyze_with,
 };

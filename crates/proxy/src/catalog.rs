@@ -1,5 +1,6 @@
 //! The service table, as last read from the registry.
 
+use crate::acme::Certificates;
 use crate::callers::Callers;
 use crate::dns::host_cache::HostCache;
 use crate::error::ProxyError;
@@ -57,6 +58,7 @@ pub struct Catalog {
     pub(crate) clock: Clock,
     pub(crate) frontend: Arc<FrontendCounters>,
     pub(crate) traces: TraceStore,
+    pub(crate) certificates: Arc<Certificates>,
     pub(crate) requests: Arc<RequestSeries>,
     pub(crate) callers: Callers,
     services: RwLock<Arc<Services>>,
@@ -111,6 +113,7 @@ impl Catalog {
             clock: Clock::start(),
             frontend: Arc::default(),
             traces: TraceStore::default(),
+            certificates: Arc::default(),
             services: RwLock::default(),
             capitalized: RwLock::default(),
             rules: RwLock::default(),

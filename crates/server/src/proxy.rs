@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_api_consul::Registrar;
+use synod_proxy::{AcmeSettings, LETS_ENCRYPT, maintain_certificates};
 use synod_proxy::{AdminServer, Catalog, DnsServer, HashBy, Proxy, Settings, Timeouts};
 use synod_proxy_balance::{BalancerOptions, Policy};
 use synod_supervisor::access::{MembersArgs, access};
@@ -38,6 +39,20 @@ pub struct ProxyArgs {
     /// errors
     #[arg(long, conflicts_with = "service", value_name = "HOST:PORT")]
     public_listen: Option<String>,
+    /// Address on which to serve the routes by HTTPS, with the certificates that `synod route set
+    /// --certificate auto` asks for. Their hosts are then redirected from --public-listen, which the
+    /// certificate authority must reach on port 80
+    #[arg(long, requires = "public_listen", conflicts_with = "tls_cert", value_name = "HOST:PORT")]
+    https_listen: Option<String>,
+    /// ACME directory of the certificate authority, whose terms you accept by using it
+    #[arg(long, env = "SYNOD_ACME_DIRECTORY", default_value = LETS_ENCRYPT, value_name = "URL")]
+    acme_directory: String,
+    /// Contact address of the account at the certificate authority
+    #[arg(long, env = "SYNOD_ACME_EMAIL", value_name = "ADDRESS")]
+    acme_email: Option<String>,
+    /// CA certificates with which to verify --acme-directory (PEM) [default: the system's]
+    #[arg(long, env = "SYNOD_ACME_CACERT", value_name = "FILE")]
+    acme_cacert: Option<PathBuf>,
     /// Send all requests to this service. By default, the host (NAME or NAME.service.synod) or the
     /// path prefix (/NAME/) selects the service
     #[arg(long, value_name = "NAME")]
@@ -145,6 +160,34 @@ fn raise_file_limit() {
     }
 }
 
+fn settings(args: &ProxyArgs) -> Outcome<Settings> {
+    let own = args.tls_cert.clone().zip(args.tls_key.clone()).map(|(cert, key)| TlsOptions {
+        cert,
+        key,
+        protocols: if args.tcp { Vec::new() } else { vec!["h2", "http/1.1"] },
+        ..TlsOptions::default()
+    });
+    Ok(Settings {
+        service: args.service.clone(),
+        tcp: args.tcp,
+        balance: BalancerOptions {
+            policy: args.policy,
+            open_max: args.open_max,
+            slow_start_ms: u64::from(args.slow_start) * 1_000,
+        },
+        hash_by: args.hash_by.clone(),
+        timeouts: Timeouts { wait: Duration::from_millis(args.wait.into()), ..Timeouts::default() },
+        tls: own.map(Tls::open).transpose()?,
+        proxy_protocol: args.proxy_protocol,
+        record: !args.no_record,
+        domain: args.dns_domain.clone(),
+        datacenters: args
+            .datacenter
+            .clone()
+            .map_or(Settings::default().datacenters, |own| vec![own]),
+    })
+}
+
 async fn serve(args: ProxyArgs) -> Outcome {
     if args.hash_by != HashBy::default() && args.policy != Policy::Hash {
         return Err("--hash-by requires --policy hash".into());
@@ -152,29 +195,8 @@ async fn serve(args: ProxyArgs) -> Outcome {
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
     let client = synod_supervisor::access::connect(&args.members.endpoints).await?;
-    let own = args.tls_cert.zip(args.tls_key).map(|(cert, key)| TlsOptions {
-        cert,
-        key,
-        protocols: if args.tcp { Vec::new() } else { vec!["h2", "http/1.1"] },
-        ..TlsOptions::default()
-    });
     let serves_all = args.service.is_none();
-    let catalog = Catalog::new(Settings {
-        service: args.service,
-        tcp: args.tcp,
-        balance: BalancerOptions {
-            policy: args.policy,
-            open_max: args.open_max,
-            slow_start_ms: u64::from(args.slow_start) * 1_000,
-        },
-        hash_by: args.hash_by,
-        timeouts: Timeouts { wait: Duration::from_millis(args.wait.into()), ..Timeouts::default() },
-        tls: own.map(Tls::open).transpose()?,
-        proxy_protocol: args.proxy_protocol,
-        record: !args.no_record,
-        domain: args.dns_domain,
-        datacenters: args.datacenter.map_or(Settings::default().datacenters, |own| vec![own]),
-    });
+    let catalog = Catalog::new(settings(&args)?);
     let _names = start_dns(args.dns.as_deref(), &catalog).await?;
     let opened =
         args.register.map(|dir| ConsulRegistrar::open(&dir, &client, &args.members.endpoints));
@@ -190,6 +212,10 @@ async fn serve(args: ProxyArgs) -> Outcome {
     let _pages = start_admin(args.pages.as_deref(), &catalog, registrar).await?;
     let proxy = Proxy::start(&args.listen, catalog.clone()).await.map_err(|e| e.to_string())?;
     let public = start_public(args.public_listen.as_deref(), &catalog).await?;
+    let acme =
+        || AcmeSettings::new(args.acme_directory, args.acme_email, args.acme_cacert.as_deref());
+    let acme = args.https_listen.is_some().then(acme).transpose()?;
+    let https = start_https(args.https_listen.as_deref(), &catalog).await?;
     let exposed = exposed_address(proxy.address(), serves_all);
     if let Some(address) = exposed {
         tracing::warn!(
@@ -205,6 +231,7 @@ async fn serve(args: ProxyArgs) -> Outcome {
         () = proxy_load::report_load(&client, &catalog, &args.listen, exposed) => {}
         () = reporter.report_requests(catalog.clone(), proxy.address()) => {}
         () = sweep => {}
+        () = keep_certificates(acme, &catalog, &client) => {}
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
@@ -213,16 +240,14 @@ async fn serve(args: ProxyArgs) -> Outcome {
     if let Some(registered) = registered {
         registered.stop();
     }
-    let stop_public = async {
-        match public {
-            Some(public) => public.stop().await,
-            None => true,
-        }
+    let stop = async |listener: Option<Proxy>| match listener {
+        Some(listener) => listener.stop().await,
+        None => true,
     };
-    let stop_both = async { tokio::join!(proxy.stop(), stop_public) };
+    let stop_all = async { tokio::join!(proxy.stop(), stop(public), stop(https)) };
     // A second signal skips the drain.
     let all_answered = tokio::select! {
-        answered = stop_both => answered == (true, true),
+        answered = stop_all => answered == (true, true, true),
         _ = terminate.recv() => false,
         _ = interrupt.recv() => false,
     };
@@ -246,6 +271,24 @@ async fn start_public(wanted: Option<&str>, catalog: &Arc<Catalog>) -> Outcome<O
     let public = Proxy::start_public(address, catalog.clone()).await.map_err(|e| e.to_string())?;
     tracing::info!(address = %public.address(), "the public listener serves routes");
     Ok(Some(public))
+}
+
+async fn start_https(wanted: Option<&str>, catalog: &Arc<Catalog>) -> Outcome<Option<Proxy>> {
+    let Some(address) = wanted else { return Ok(None) };
+    let https = Proxy::start_https(address, catalog.clone()).await.map_err(|e| e.to_string())?;
+    tracing::info!(address = %https.address(), "serving routes by HTTPS");
+    Ok(Some(https))
+}
+
+async fn keep_certificates(
+    acme: Option<AcmeSettings>,
+    catalog: &Catalog,
+    client: &synod_client::Client,
+) {
+    match acme {
+        Some(settings) => maintain_certificates(catalog, client, &settings).await,
+        None => std::future::pending().await,
+    }
 }
 
 async fn start_dns(wanted: Option<&str>, catalog: &Arc<Catalog>) -> Outcome<Option<DnsServer>> {

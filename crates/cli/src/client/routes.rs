@@ -1,5 +1,7 @@
 //! `synod route`: manages the load balancer's routes from hosts and paths to services.
 
+pub(crate) mod certificates;
+
 use super::{ConnectArgs, table};
 use crate::Outcome;
 use bytes::Bytes;
@@ -8,7 +10,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use synod_client::{Client, Error};
 use synod_jobs::JobClient;
-use synod_proxy::{ROUTES, RouteTarget, route_key};
+use synod_proxy::{ROUTES, RouteTarget, certificate_key, route_key};
 use synod_supervisor::{access, note};
 
 /// Arguments of `synod route`.
@@ -34,7 +36,13 @@ enum RouteCommand {
         /// Strip the route's path prefix before forwarding requests
         #[arg(long)]
         strip: bool,
+        /// `auto` has the balancers obtain and renew a certificate for the host, for `synod proxy
+        /// --https-listen`; `none` deletes it [default: no change]
+        #[arg(long, value_parser = ["auto", "none"], value_name = "MODE")]
+        certificate: Option<String>,
     },
+    /// List the hosts that have or await a certificate
+    Certificates,
     /// Remove a route
     Remove {
         /// Host and path of the route, as given to `route set`
@@ -56,8 +64,17 @@ impl RouteCommand {
     async fn run(&self, client: &Client, connect: &ConnectArgs) -> Outcome {
         match self {
             RouteCommand::List => print(connect, &list(client).await?),
-            RouteCommand::Set { place: route, service, strip } => {
+            RouteCommand::Certificates => certificates::list(client, connect).await?,
+            RouteCommand::Set { place: route, service, strip, certificate } => {
+                if certificate.is_some() {
+                    certificate_key(route)?;
+                }
                 set(client, route, service, *strip).await?;
+                match certificate.as_deref() {
+                    Some("auto") => certificates::request(client, route).await?,
+                    Some(_) => certificates::remove(client, route).await?,
+                    None => {}
+                }
                 let instances = client.instances(Some(service)).await;
                 if instances.is_ok_and(|instances| instances.is_empty()) {
                     note(&format!(
@@ -80,16 +97,24 @@ impl RouteCommand {
     }
 }
 
-/// Creates a route if it is missing. Fails if it points to another service.
-pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> Outcome {
+/// Returns whether a route exists. Fails if it points to another service.
+pub(crate) async fn check_route(client: &Client, route: &str, service: &str) -> Outcome<bool> {
     let goal = get(client, &route_key(route)?).await?;
     match goal.and_then(|goal| serde_json::from_slice::<RouteTarget>(&goal).ok()) {
-        Some(goal) if goal.service == service => Ok(()),
+        Some(goal) if goal.service == service => Ok(true),
         Some(RouteTarget { service: other, .. }) => Err(format!(
             "the requests for {route} go to service {other:?}; `synod route set {route} {service}` changes that"
         )),
-        None => set(client, route, service, false).await,
+        None => Ok(false),
     }
+}
+
+/// Creates a route if it is missing. Fails if it points to another service.
+pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> Outcome {
+    if !check_route(client, route, service).await? {
+        set(client, route, service, false).await?;
+    }
+    Ok(())
 }
 
 /// Routes a host, or a path prefix on it, to a service.
