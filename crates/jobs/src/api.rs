@@ -95,6 +95,15 @@ pub struct ChangeResponse {
     pub version: u64,
 }
 
+/// An image in the cluster's registry.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+pub struct ImageResponse {
+    /// Its name and its current digest.
+    pub image: crate::PinnedImage,
+    /// The paths that it declares with `VOLUME`.
+    pub volumes: Vec<String>,
+}
+
 /// The body of an error response.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub struct ErrorResponse {

@@ -33,7 +33,7 @@ mod scheduler;
 mod time_zones;
 mod watch;
 
-pub use agent::container::pin_image;
+pub use agent::container::{image_volumes, pin_image};
 pub use agent::directory::RELAY_SECRET_PATH;
 pub use agent::machine_settings::MachineSettings;
 pub use agent::task_usage::{TaskResources, TaskSample, TaskUsage};
@@ -81,4 +81,4 @@ pub use synod_jobs_containers::PinnedImage;
 pub use synod_jobs_placement::{
     Gpu, GpuAllocation, GpuRequest, NAME_MAX, Preferences, QueueShare, Strategy,
 };
-pub use synod_oci::ImageReference;
+pub use synod_oci::{ImageReference, MountSource};

@@ -13,7 +13,7 @@ use synod_jobs_placement::validate_name;
 use synod_kv_coordination::{file::FILES, prefix_range};
 use synod_proxy::{ROUTES, route_key};
 use synod_server::job_api::access::{
-    application_prefix, host_key, image_prefix, jobs_key, unconfined_key,
+    application_prefix, host_key, image_prefix, jobs_key, network_key, unconfined_key,
 };
 
 /// Arguments of `synod role grant-application`.
@@ -29,12 +29,15 @@ pub(super) struct GrantApplicationArgs {
     /// Let the role run the images of this shared repository, such as postgres
     #[arg(long = "image", value_name = "REPOSITORY")]
     images: Vec<String>,
+    /// Let the application join this network, which applications share (`external` in Compose)
+    #[arg(long = "network", value_name = "NAME")]
+    networks: Vec<String>,
     /// Let the role run programs outside isolated containers. These can read the worker's
     /// credentials, and so reach every application
     #[arg(long)]
     unconfined: bool,
     /// Let the role only see the application's jobs, logs and images, and not its secret files
-    #[arg(long, conflicts_with_all = ["hosts", "unconfined"])]
+    #[arg(long, conflicts_with_all = ["hosts", "networks", "unconfined"])]
     read_only: bool,
 }
 
@@ -79,6 +82,7 @@ impl GrantApplicationArgs {
             }
             all.push(on_key(host_key(application, name), kind));
         }
+        all.extend(self.networks.iter().map(|name| on_key(network_key(application, name), kind)));
         all.extend(self.unconfined.then(|| on_key(unconfined_key(application), kind)));
         all.push(on_key(jobs_key(application), kind));
         Ok(all)

@@ -47,6 +47,17 @@ pub async fn pin_image(client: &Client, mut job: Job, ca: Option<&Path>) -> Resu
     Ok(job)
 }
 
+/// Returns the paths that an image declares with `VOLUME`.
+pub async fn image_volumes(
+    client: &Client,
+    image: PinnedImage,
+    ca: Option<&Path>,
+) -> Result<Vec<String>, JobError> {
+    let registry = Registry::discover_with_ca(client, "", ca).await.map_err(JobError::Invalid)?;
+    let paths = tokio::task::spawn_blocking(move || registry.volumes(&image)).await;
+    paths.map_err(|e| e.to_string()).and_then(|found| found).map_err(JobError::Invalid)
+}
+
 /// Returns the bundle directory of the task in `run_dir`.
 pub(crate) fn bundle_dir(run_dir: &Path) -> PathBuf {
     run_dir.join(WORK_DIR).join(LAYER_DIR)

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use synod_http::{Caller, Rejection};
 use synod_jobs::{
-    DEFAULT_APPLICATION, ImageReference, Job, JobChange, JobError, JobSnapshot, Scope, Visibility,
+    DEFAULT_APPLICATION, ImageReference, Job, JobChange, JobError, JobSnapshot, MountSource, Scope, Visibility,
     is_named_after,
 };
 use synod_kv_coordination::txn::single_key;
@@ -39,6 +39,11 @@ pub fn unconfined_key(application: &str) -> String {
 /// Returns the key that lets an application route the requests for a host.
 pub fn host_key(application: &str, host: &str) -> String {
     format!("{}host/{host}", application_prefix(application))
+}
+
+/// Returns the key that lets an application join a network that applications share.
+pub fn network_key(application: &str, network: &str) -> String {
+    format!("{}network/{network}", application_prefix(application))
 }
 
 /// Returns the prefix that stands for an image repository and those below it.
@@ -228,7 +233,23 @@ impl Rights<'_> {
                  for `synod role grant-application --unconfined`"
             ));
         }
+        // On a shared network, a service can call other applications and answer to their names.
+        for network in job.isolation.iter().flat_map(|isolation| &isolation.networks) {
+            let key = single_key(network_key(application, &network.name));
+            if network.shared && !self.has(&key, KeyPermission::Write) {
+                return denied(format!(
+                    "the shared network {0:?} needs `synod role grant-application --network {0}`",
+                    network.name
+                ));
+            }
+        }
         Ok(())
+    }
+
+    /// Returns whether the caller may read the registry's bucket, and so every image.
+    pub fn reads_all_images(&self) -> bool {
+        let bucket = format!("synod/s3/{}/", synod_s3::IMAGES);
+        self.has(&prefix_range(bucket.as_bytes()), KeyPermission::Read)
     }
 
     /// Checks that the caller may read an image.

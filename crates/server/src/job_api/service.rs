@@ -150,7 +150,10 @@ impl JobApi {
         }
         self.keyspace.barrier().await.map_err(job_error)?;
         let response = match method {
-            "ping" => json!({}),
+            "ping" => {
+                let rights = Rights { users: &self.keyspace.users(), principal: &caller.identity };
+                json!({ "reads_all_images": rights.reads_all_images() })
+            }
             "read" => json!(self.read(parse(request)?, caller).await?),
             "get" => self.get(parse(request)?, caller).await?,
             "list" => self.list(parse(request)?, caller).await?,

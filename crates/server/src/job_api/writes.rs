@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use synod_client::{Access, Change, Client, Condition};
 use synod_http::Caller;
-use synod_jobs::api::ChangeResponse;
+use synod_jobs::api::{ChangeResponse, ImageResponse};
 use synod_jobs::{
     ATTEMPTS_MAX, Job, JobChange, JobError, JobSnapshot, JobWrite, PinnedImage, Visibility, now_ms,
     pin_image,
@@ -49,16 +49,20 @@ fn check_write(
 }
 
 impl JobApi {
-    async fn pin(&self, job: Job) -> Result<Job, JobError> {
+    /// Returns a client with this node's own permissions.
+    async fn own_client(&self) -> Result<Client, JobError> {
         let in_process = self.in_process.get().cloned();
         let in_process = in_process.ok_or_else(|| unavailable("this node is starting".into()))?;
         let access = Access::default().with_inside(move || in_process.connect());
         // The address is a placeholder and is never dialed.
-        let client = Client::connect_as(["localhost:1"], &access).await?;
-        pin_image(&client, job, self.registry_ca.as_deref()).await
+        Ok(Client::connect_as(["localhost:1"], &access).await?)
     }
 
-    /// Returns an image with its current digest, to a caller who may read its repository.
+    async fn pin(&self, job: Job) -> Result<Job, JobError> {
+        pin_image(&self.own_client().await?, job, self.registry_ca.as_deref()).await
+    }
+
+    /// Returns an image's digest and `VOLUME` paths, to a caller who may read its repository.
     pub(super) async fn image(
         &self,
         ImageRequest { name }: ImageRequest,
@@ -67,7 +71,10 @@ impl JobApi {
         let users = self.keyspace.users();
         Rights { users: &users, principal: &caller.identity }.check_image(&name)?;
         let job = Job { image: Some(PinnedImage { name, digest: None }), ..Job::default() };
-        Ok(json!(self.pin(job).await?.image))
+        let Some(image) = self.pin(job).await?.image else { return Ok(Value::Null) };
+        let (client, ca) = (self.own_client().await?, self.registry_ca.as_deref());
+        let volumes = synod_jobs::image_volumes(&client, image.clone(), ca).await?;
+        Ok(json!(ImageResponse { image, volumes }))
     }
 
     pub(super) async fn change(

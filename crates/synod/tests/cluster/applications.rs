@@ -52,12 +52,16 @@ impl User<'_> {
         serde_json::from_str(&printed).expect(&printed)
     }
 
-    /// Requests a page of the node, and returns the status.
     fn get(&self, path: &str) -> u16 {
+        self.request("GET", path, "").0
+    }
+
+    /// Sends a request to the node, and returns the status and the body.
+    fn request(&self, method: &str, path: &str, body: &str) -> (u16, String) {
         let login = BASE64_STANDARD.encode(format!("{0}:{0}", self.name));
         let headers = format!("Authorization: Basic {login}\r\n");
         let address = self.endpoints.trim_start_matches("http://");
-        try_http(address, "GET", path, &headers, b"").expect("a response").0
+        try_http(address, method, path, &headers, body.as_bytes()).expect("a response")
     }
 
     /// Sends a request to the image registry, and returns the status.
@@ -262,6 +266,22 @@ fn a_confined_team_runs_only_isolated_containers_of_its_images() {
     std::fs::write(&file, "name: wiki\nservices:\n  web:\n    image: wiki:1\n").expect("a file");
     let plan = cy.ok(&format!("deploy {} --dry-run --anyway --output json", file.display()));
     assert!(plan.contains("\"wiki-web\"") && plan.contains("sha256:"), "{plan}");
+
+    for (service, top_level, reason) in [
+        ("networks: [all]", "networks:\n  all:\n    external: true", "--network all"),
+        ("secrets: [key]", "secrets:\n  key:\n    external: true\n    name: blog/key", DENIED),
+    ] {
+        let yaml = format!("name: wiki\nservices:\n  web:\n    image: wiki:1\n    {service}\n");
+        std::fs::write(&file, yaml + top_level).expect("a file");
+        cy.fails(&format!("deploy {} --anyway", file.display()), reason);
+    }
+    let mut job = job.clone();
+    let access = json!({ "uid": 0, "gid": 0, "mode": 256 });
+    let source = json!({ "file": { "name": "blog/key", "generation": 1, "access": access } });
+    job["isolation"]["container"] = json!({ "mounts": [{ "path": "/key", "source": source }] });
+    let request = json!({ "job": job, "anyway": true }).to_string();
+    let (status, why) = cy.request("POST", "/synod/v1/job/deploy", &request);
+    assert!(status == 403 && why.contains("blog/key"), "{status} {why}");
 
     // What an administrator has deployed can be restarted, but not turned into something else.
     root.ok("deploy agent --application wiki --no-port --command sleep 600");

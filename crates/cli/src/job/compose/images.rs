@@ -3,9 +3,12 @@
 use super::{ComposeArgs, build, logins};
 use crate::Outcome;
 use crate::client::ConnectArgs;
+use crate::job::with_timeout;
+use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use synod_compose::{Build, ImageSource, Project};
+use synod_jobs::api::ImageResponse;
 use synod_jobs::{JobClient, JobSnapshot};
 use synod_jobs_containers::Registry;
 use synod_jobs_placement::format_bytes;
@@ -27,6 +30,10 @@ pub(super) async fn pin(
     project: &mut Project,
     args: &ComposeArgs,
 ) -> Outcome<Missing> {
+    let rights = with_timeout(connect, jobs.call::<Value>("ping", &json!({}), None)).await?;
+    if rights.is_some_and(|rights| rights["reads_all_images"] == false) {
+        return pin_through_node(connect, jobs, view, project).await;
+    }
     let dry_run = args.dry_run;
     let timeout = Duration::from_secs(connect.timeout);
     let late = |_| format!("the cluster's registry did not answer within {} s", connect.timeout);
@@ -91,6 +98,36 @@ pub(super) async fn pin(
             commands.join("\n  ")
         )
     });
+    Ok(Missing { names, advice })
+}
+
+/// Like [`pin`], for a user who may read only some repositories. It pulls and builds nothing.
+async fn pin_through_node(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    view: &JobSnapshot,
+    project: &mut Project,
+) -> Outcome<Missing> {
+    let (mut declared, mut names, mut reasons) = (BTreeMap::new(), Vec::new(), Vec::new());
+    for name in sources(project).into_keys() {
+        let request = json!({ "name": name });
+        let found = with_timeout(connect, jobs.call::<ImageResponse>("image", &request, None)).await;
+        match found.and_then(|found| found.ok_or_else(|| "upgrade all nodes".to_owned())) {
+            Ok(found) => {
+                let images = project.services.iter_mut().filter_map(|one| one.job.image.as_mut());
+                for image in images.filter(|image| image.name == name) {
+                    image.digest.clone_from(&found.image.digest);
+                }
+                declared.insert(name, found.volumes);
+            }
+            Err(why) => {
+                reasons.push(crate::job::show::indented(&format!("{name}: {why}"), "  "));
+                names.push(name);
+            }
+        }
+    }
+    synod_compose::add_image_volumes(project, &declared, view);
+    let advice = (!names.is_empty()).then(|| format!("images are missing:\n{}", reasons.join("\n")));
     Ok(Missing { names, advice })
 }
 
