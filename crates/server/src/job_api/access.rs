@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 use synod_http::{Caller, Rejection};
 use synod_jobs::{
-    DEFAULT_APPLICATION, ImageReference, Job, JobChange, JobError, JobSnapshot, MountSource, Scope, Visibility,
-    is_named_after,
+    DEFAULT_APPLICATION, ImageReference, Job, JobChange, JobError, JobSnapshot, MountSource, Scope,
+    Visibility, is_named_after,
 };
 use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{

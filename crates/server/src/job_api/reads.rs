@@ -182,7 +182,8 @@ impl JobApi {
         });
         let Some((address, run)) = location.await? else { return Ok(json!({ "run": null })) };
         let ticket = tickets::issue(&TicketSigner::of(&self.keyspace), &run, now_ms());
-        let (ticket, stream) = (ticket.unwrap_or_default(), if stderr { "stderr" } else { "stdout" });
+        let (ticket, stream) =
+            (ticket.unwrap_or_default(), if stderr { "stderr" } else { "stdout" });
         let encoded: String = form_urlencoded::byte_serialize(run.as_bytes()).collect();
         let query = format!("task={encoded}&ticket={ticket}&stream={stream}&from={offset}");
         let fetch = fetch_output(&self.output_access, &address, &query, OUTPUT_BYTES_MAX);

@@ -93,7 +93,12 @@ impl JobApi {
         let authorities = [&settings.trusted_ca_file, &settings.peer_trusted_ca_file];
         let registry_ca =
             authorities.into_iter().find(|file| !file.as_os_str().is_empty()).cloned();
-        let api = JobApi { keyspace: keyspace.clone(), registry_ca, output_access: super::logs::output_access(settings), in_process: Arc::default() };
+        let api = JobApi {
+            keyspace: keyspace.clone(),
+            registry_ca,
+            output_access: super::logs::output_access(settings),
+            in_process: Arc::default(),
+        };
         let shared = api.clone();
         router.route(JOB_API_PATH, permission, move |request: Request, caller: Caller| {
             shared.clone().handle(request, caller)

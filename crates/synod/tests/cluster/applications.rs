@@ -99,8 +99,10 @@ fn wait_for_node(user: &User<'_>) {
 /// has `wiki` for containers only, and `dan` may look at `shop`.
 fn start_with_teams() -> Cluster {
     let settings = ["--jobs", "--job-offer", "cores=2", "--bcrypt-cost", "4"];
-    let cluster =
-        Cluster::with_settings(1, &[&settings[..], &["--listen-s3-urls", "http://127.0.0.1:0"]].concat());
+    let cluster = Cluster::with_settings(
+        1,
+        &[&settings[..], &["--listen-s3-urls", "http://127.0.0.1:0"]].concat(),
+    );
     let endpoints = cluster.endpoints();
     let admin = User { endpoints: &endpoints, name: "" };
     wait_for_node(&admin);
@@ -126,7 +128,9 @@ const DENIED: &str = "permission denied";
 
 /// Checks that `ann` finds nothing of the service `blog-web`, and cannot change it.
 fn check_jobs_are_apart(ann: &User<'_>, bob: &User<'_>) {
-    for command in ["status blog-web", "logs blog-web", "logs blog-web --earlier", "restart blog-web"] {
+    for command in
+        ["status blog-web", "logs blog-web", "logs blog-web --earlier", "restart blog-web"]
+    {
         ann.fails(&format!("job {command}"), "there is no job");
     }
     ann.fails("job run --like blog-web --command env", "there is no service");
@@ -186,7 +190,9 @@ fn check_resources_are_apart(cluster: &Cluster, ann: &User<'_>, bob: &User<'_>) 
 
 /// Checks that `ann`'s highest priority takes room from her own job, and none from `blog`'s.
 fn check_priority_is_confined(ann: &User<'_>, bob: &User<'_>) {
-    let run = |name: &str, flags: &str| format!("job run --detach --name {name} {flags} --command sleep 600");
+    let run = |name: &str, flags: &str| {
+        format!("job run --detach --name {name} {flags} --command sleep 600")
+    };
     bob.ok(&run("batch", "--application blog --priority 0 --cores 1"));
     ann.ok(&run("batch", "--application shop --priority 0 --cores 0.5"));
     until("both jobs", || {
@@ -197,7 +203,8 @@ fn check_priority_is_confined(ann: &User<'_>, bob: &User<'_>) {
     ann.ok(&run("big", "--application shop --queue shop --priority 100 --cores 1.5"));
     let why = ann.ok("job status shop-big");
     assert!(why.contains("waits") && !why.contains("blog"), "{why}");
-    let plan = ann.ok("job plan --application shop --queue shop --priority 100 --cores 1.5 --command true");
+    let plan = ann
+        .ok("job plan --application shop --queue shop --priority 100 --cores 1.5 --command true");
     assert!(plan.contains("would wait") && !plan.contains("blog"), "{plan}");
     // The scheduler considers `shop-big` before this job, so it has decided by the time this runs.
     ann.ok(&run("small", "--application shop --queue shop --priority 90 --cores 0.7"));
@@ -380,7 +387,8 @@ fn commands_work_against_a_node_without_the_job_api() {
         "user grant-role ann jobs",
         "auth enable",
     ] {
-        let words: Vec<&str> = ["--endpoints", &endpoints].into_iter().chain(line.split(' ')).collect();
+        let words: Vec<&str> =
+            ["--endpoints", &endpoints].into_iter().chain(line.split(' ')).collect();
         assert!(output(&etcdctl(), &words).0, "{line}");
     }
     ann.ok("deploy web --detach --command sleep 600");

@@ -111,7 +111,8 @@ async fn pin_through_node(
     let (mut declared, mut names, mut reasons) = (BTreeMap::new(), Vec::new(), Vec::new());
     for name in sources(project).into_keys() {
         let request = json!({ "name": name });
-        let found = with_timeout(connect, jobs.call::<ImageResponse>("image", &request, None)).await;
+        let found =
+            with_timeout(connect, jobs.call::<ImageResponse>("image", &request, None)).await;
         match found.and_then(|found| found.ok_or_else(|| "upgrade all nodes".to_owned())) {
             Ok(found) => {
                 let images = project.services.iter_mut().filter_map(|one| one.job.image.as_mut());
@@ -127,7 +128,8 @@ async fn pin_through_node(
         }
     }
     synod_compose::add_image_volumes(project, &declared, view);
-    let advice = (!names.is_empty()).then(|| format!("images are missing:\n{}", reasons.join("\n")));
+    let advice =
+        (!names.is_empty()).then(|| format!("images are missing:\n{}", reasons.join("\n")));
     Ok(Missing { names, advice })
 }
 
