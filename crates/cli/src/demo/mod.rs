@@ -207,6 +207,6 @@ async fn send_requests(proxy: &str) {
     loop {
         interval.tick().await;
         let proxy = proxy.to_owned();
-        tokio::spawn(async move { service::call(&proxy, None, Service::Shop).await });
+        tokio::spawn(async move { service::call(&proxy, Service::Shop).await });
     }
 }

@@ -76,7 +76,7 @@ impl Instance {
             return StatusCode::INTERNAL_SERVER_ERROR;
         }
         for callee in self.service.callees() {
-            if call(&self.proxy, Some(self.service), *callee).await != Some(StatusCode::OK) {
+            if call(&self.proxy, *callee).await != Some(StatusCode::OK) {
                 eprintln!("request {number} failed: the call to {} failed", name(*callee));
                 return StatusCode::INTERNAL_SERVER_ERROR;
             }
@@ -88,14 +88,12 @@ impl Instance {
 /// Calls a service through the load balancer, and returns the status if a response arrives in time.
 pub(super) async fn call(
     proxy: &str,
-    caller: Option<Service>,
     callee: Service,
 ) -> Option<StatusCode> {
     let exchange = async {
         let stream = TokioIo::new(TcpStream::connect(proxy).await.ok()?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.ok()?;
         tokio::spawn(connection);
-        let _ = caller;
         let request = Request::get("/").header("host", name(callee));
         let response = sender.send_request(request.body(Empty::<Bytes>::new()).ok()?).await.ok()?;
         Some(response.status())
