@@ -86,10 +86,7 @@ impl Instance {
 }
 
 /// Calls a service through the load balancer, and returns the status if a response arrives in time.
-pub(super) async fn call(
-    proxy: &str,
-    callee: Service,
-) -> Option<StatusCode> {
+pub(super) async fn call(proxy: &str, callee: Service) -> Option<StatusCode> {
     let exchange = async {
         let stream = TokioIo::new(TcpStream::connect(proxy).await.ok()?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.ok()?;
