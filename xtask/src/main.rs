@@ -47,6 +47,7 @@ cargo xtask <command>
   compare dashboards  measure dashboards' queries beside Prometheus; writes docs/internals/performance.md
   compare deploys  what clients notice of updates and faults, beside Docker Swarm; writes docs/internals/performance.md
   compare etcd     measure Synod and etcd in one run; writes docs/internals/performance.md
+  compare recording  measure what recording costs a balancer and a worker; writes docs/internals/performance.md
   compare idle     measure what an idle cluster, its monitoring and sessions cost; writes docs/internals/performance.md
   compare locks    measure Synod's locks and ZooKeeper's in one run; writes docs/internals/performance.md
   compare mapreduce [MIB-TO-SORT MIB-TO-COUNT]
@@ -58,6 +59,8 @@ cargo xtask <command>
   compare outages  measure what clients of the load balancer see when an instance fails; writes docs/internals/performance.md
   compare protocols  measure the three protocols in one run; writes docs/internals/protocols.md
   compare proxies  measure the load balancer beside HAProxy and nginx; writes docs/internals/performance.md
+  compare restic [--nodes N --keys N --objects N --mib N --seconds S]
+                   measure backups beside restic; without options, writes docs/internals/performance.md
   compare sizes [ROW...]  measure what ten times the size costs beside etcd; writes docs/internals/performance.md
   compare series   measure monitoring beside Prometheus and VictoriaMetrics; writes docs/internals/performance.md
   compare takeover  move a million keys from etcd and back, beside etcdutl; writes docs/internals/performance.md
@@ -90,6 +93,7 @@ fn main() -> ExitCode {
         ["compare", "dashboards"] => compare::dashboards(&root()),
         ["compare", "deploys"] => compare::deploys(&root()),
         ["compare", "etcd", rest @ ..] => compare::etcd(&root(), rest),
+        ["compare", "recording", rest @ ..] => compare::recording(&root(), rest),
         ["compare", "idle"] => compare::idle(&root()),
         ["compare", "locks", rest @ ..] => compare::locks(&root(), rest),
         ["compare", "words", rest @ ..] => compare::word_count(&root(), rest),
@@ -99,6 +103,7 @@ fn main() -> ExitCode {
         ["compare", "objects"] => compare::objects(&root()),
         ["compare", "outages"] => compare::outages(&root()),
         ["compare", "proxies"] => compare::proxies(&root()),
+        ["compare", "restic", rest @ ..] => compare::restic(&root(), rest),
         ["compare", "series"] => compare::series(&root()),
         ["compare", "sizes", rows @ ..] => compare::sizes(&root(), rows),
         ["compare", "takeover"] => compare::takeover(&root()),

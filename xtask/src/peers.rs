@@ -90,6 +90,13 @@ const KAZOO: [&str; 6] = [
     "pyOpenSSL==25.3.0",
     "pyjks==20.0.0",
 ];
+/// OpenTelemetry's Python SDK, in its own virtual environment.
+const OPENTELEMETRY: [&str; 4] = [
+    "opentelemetry-sdk==1.45.1",
+    "opentelemetry-exporter-otlp-proto-http==1.45.1",
+    "opentelemetry-instrumentation-urllib==0.66b1",
+    "opentelemetry-instrumentation-wsgi==0.66b1",
+];
 /// The last Kafka release that uses ZooKeeper, and its tools, from Maven.
 const KAFKA: [&str; 2] =
     ["org.apache.kafka:kafka_2.13:3.9.1", "org.apache.kafka:kafka-tools:3.9.1"];
@@ -180,6 +187,7 @@ pub fn fetch(root: &Path) -> Result<PathBuf, String> {
     python(&dir, "patroni", &PATRONI)?;
     python(&dir, "kazoo", &KAZOO)?;
     python(&dir, "shop", &SHOP)?;
+    python(&dir, "otel", &OPENTELEMETRY)?;
     maven(&dir, "kafka", &KAFKA)?;
     maven(&dir, "hbase", &HBASE)?;
     maven(&dir, "solr", &SOLR)?;
@@ -252,6 +260,14 @@ fn conda(dir: &Path, name: &str, packages: &[&str]) -> Result<(), String> {
     args.extend(packages);
     run(dir, "micromamba", &args)?;
     std::fs::write(&stamp, wanted).map_err(|e| format!("cannot write {}: {e}", stamp.display()))
+}
+
+/// Fetches restic if it is missing, and returns its path.
+pub fn restic(root: &Path) -> Result<PathBuf, String> {
+    let dir = dir(root);
+    std::fs::create_dir_all(&dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
+    debian(&dir, "restic", "0.14.")?;
+    Ok(dir.join("deb/restic/usr/bin/restic"))
 }
 
 /// Fetches the reference ZooKeeper if it is missing, and returns its classpath.

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_base::NodeId;
+use synod_diagnose::{CERTIFICATES, CertificateRecord};
 use synod_diagnose::{
     CellSignals, ClientErrors, ClientPattern, EXPOSED_PROXIES, LeaderChange, LockWait, PeerView,
     Signals,
@@ -26,6 +27,9 @@ const WRITE_WINDOW_SAMPLES: usize = 6;
 const LEADER_CHANGES_MAX: usize = 20;
 /// Number of top request kinds reported.
 const TOP_REQUESTS: usize = 5;
+/// Maximum number of certificates examined, and of bytes read to list them.
+const CERTIFICATES_MAX: usize = 1_000;
+const CERTIFICATES_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of exposed proxies reported, and of bytes read to list them.
 const PROXIES_MAX: usize = 20;
 const PROXIES_BYTES_MAX: usize = 4 << 10;
@@ -252,6 +256,23 @@ fn exposed_proxies(handle: &MemberHandle) -> Vec<String> {
     pairs.iter().filter_map(|kv| parse(&kv.value)).map(|address| address.to_string()).collect()
 }
 
+/// Describes the first certificates that are not being obtained or renewed, if this is the leader.
+fn certificate_problems(handle: &MemberHandle) -> Vec<String> {
+    if !handle.is_leader() {
+        return Vec::new();
+    }
+    let end = format!("{}0", CERTIFICATES.trim_end_matches('/'));
+    let range = KeyRange { key: CERTIFICATES.into(), end: end.into() };
+    let pairs = handle.published().page(&range, CERTIFICATES_MAX, CERTIFICATES_BYTES_MAX);
+    let (pairs, now) = (pairs.unwrap_or_default(), (unix_ms(SystemTime::now()) / 1_000) as i64);
+    let reports = pairs.iter().filter_map(|kv| {
+        let record: CertificateRecord = serde_json::from_slice(&kv.value).ok()?;
+        let report = record.report(&String::from_utf8_lossy(&kv.key[CERTIFICATES.len()..]), now)?;
+        Some(report.replace(char::is_control, " "))
+    });
+    reports.take(PROXIES_MAX).collect()
+}
+
 /// Converts a client's request statistics to the signal type.
 fn to_pattern(ClientLoad { client, call, keys, rate, in_flight }: ClientLoad) -> ClientPattern {
     ClientPattern { client, call, keys, rate, open: in_flight }
@@ -400,8 +421,10 @@ impl SignalSampler {
             zookeeper: (self.config.zookeeper)(),
             lost_copies: (self.config.lost_replicas)(),
             sealing: (self.config.sealing)(),
+            backups: (self.config.backups)(),
             open_addresses: (self.config.open_addresses)(),
             exposed_proxies: exposed_proxies(handle),
+            certificate_problems: certificate_problems(handle),
             deadlock: history.deadlock.clone(),
             before: self.previous_exit.get().cloned().unwrap_or_default(),
             ends: self.exit_reason.get().cloned().unwrap_or_default(),

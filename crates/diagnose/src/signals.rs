@@ -77,6 +77,9 @@ pub struct Signals {
     /// The node's problem with the sealing of secrets, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sealing: Option<crate::SealingProblem>,
+    /// The problems with the cluster's backups.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub backups: Vec<crate::BackupProblem>,
     /// Bytes of the first cell's keyspace, of the old versions in it, and of its quota (0 if it has
     /// none).
     pub used_bytes: u64,
@@ -125,6 +128,9 @@ pub struct Signals {
     /// Non-loopback addresses at which proxies serve every service by name, if it is the leader.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exposed_proxies: Vec<String>,
+    /// A sentence for each certificate that is not being obtained or renewed, if it is the leader.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub certificate_problems: Vec<String>,
     /// Snapshots of the first cell that it is sending.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub snapshots: Vec<SnapshotTransfer>,

@@ -19,10 +19,11 @@ use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
-use synod_tls::Stream;
+use synod_tls::{HANDSHAKE_TIMEOUT, Stream};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
+use tokio_rustls::TlsAcceptor;
 
 /// Maximum concurrent client connections. Others wait in the listen backlog.
 const CONNECTIONS_MAX: u32 = 32_768;
@@ -89,7 +90,7 @@ pub(crate) async fn accept(
 impl Proxy {
     /// Listens on `HOST::PORT`.
     pub async fn start(address: &str, catalog: Arc<Catalog>) -> io::Result<Proxy> {
-        Proxy::listen(address, catalog, Audience::Internal).await
+        Proxy::listen(address, catalog, Audience::Internal, None).await
     }
 
     /// Listens on `HOST::PORT` for untrusted clients: it serves routes only, and its errors name no
@@ -99,10 +100,24 @@ impl Proxy {
             let why = "a public listener serves routes, so it cannot be combined with --service";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         }
-        Proxy::listen(address, catalog, Audience::Public).await
+        Proxy::listen(address, catalog, Audience::Public, None).await
     }
 
-    async fn listen(address: &str, catalog: Arc<Catalog>, audience: Audience) -> io::Result<Proxy> {
+    /// Like [`Proxy::start_public`], with the certificates of [`crate::maintain_certificates`]. A
+    /// public listener without TLS then answers challenges, and redirects to this one.
+    pub async fn start_https(address: &str, catalog: Arc<Catalog>) -> io::Result<Proxy> {
+        let acceptor = catalog.certificates.acceptor()?;
+        let proxy = Proxy::listen(address, catalog, Audience::Public, Some(acceptor)).await?;
+        proxy.catalog.certificates.https_port.get_or_init(|| proxy.address.port());
+        Ok(proxy)
+    }
+
+    async fn listen(
+        address: &str,
+        catalog: Arc<Catalog>,
+        audience: Audience,
+        by_name: Option<TlsAcceptor>,
+    ) -> io::Result<Proxy> {
         let (listener, address) = bind(address).await?;
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX as usize));
         let stopping = watch::Sender::new(false);
@@ -115,7 +130,8 @@ impl Proxy {
                     _ = stop.changed() => None,
                 };
                 let Some((stream, from, permit)) = accepted else { return };
-                let serving = serve(stream, from, audience, services.clone(), stop.clone());
+                let serving =
+                    serve(stream, from, audience, by_name.clone(), services.clone(), stop.clone());
                 tokio::spawn(async move {
                     serving.await;
                     drop(permit);
@@ -152,15 +168,18 @@ impl Drop for Proxy {
     }
 }
 
-/// Serves a client connection until it closes.
+/// Serves a client connection until it closes. `by_name` chooses a certificate by the client's SNI.
 async fn serve(
     stream: TcpStream,
     from: SocketAddr,
     audience: Audience,
+    by_name: Option<TlsAcceptor>,
     catalog: Arc<Catalog>,
     mut stop: watch::Receiver<bool>,
 ) {
     let _ = stream.set_nodelay(true);
+    let finds_caller = catalog.settings.record && !catalog.settings.proxy_protocol;
+    let own_address = finds_caller.then(|| stream.local_addr().ok()).flatten();
     let (counters, timeouts) = (catalog.frontend.clone(), catalog.settings.timeouts);
     counters.connections.inc();
     let held = counters.clone();
@@ -170,6 +189,12 @@ async fn serve(
         let mut stream = stream;
         if catalog.settings.proxy_protocol {
             from = proxy_protocol::read(&mut stream, from).await.ok()?;
+        }
+        if let Some(acceptor) = &by_name {
+            let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
+            let stream = Stream::Accepted(Box::new(accepted.ok()?.ok()?));
+            let http2 = stream.protocol() == Some(b"h2");
+            return Some((stream, http2));
         }
         match &catalog.settings.tls {
             Some(tls) => {
@@ -190,10 +215,13 @@ async fn serve(
         () = tokio::time::sleep(timeouts.idle) => return,
     };
     let Some((stream, http2)) = established else { return counters.malformed.inc() };
-    let secure = catalog.settings.tls.is_some();
+    let secure = by_name.is_some() || catalog.settings.tls.is_some();
     let client = ClientConnection::new(from.ip(), http2, secure, audience, catalog.clock);
     if catalog.settings.tcp {
         return proxy_tcp(ClientStream { stream, client, counters }, &catalog).await;
+    }
+    if let Some(own_address) = own_address.filter(|_| audience == Audience::Internal) {
+        client.caller.set_addresses(from, own_address);
     }
     let watched = ClientStream { stream, client: client.clone(), counters };
     if http2 {

@@ -9,6 +9,7 @@ mod console_actions;
 mod consul;
 mod consul_registrar;
 pub mod dashboards;
+mod deployed_targets;
 mod etcd_command;
 mod etcd_log_format;
 pub mod job_agent;
@@ -61,6 +62,7 @@ pub const METRICS: [&[Family]; 10] = [
     service_ranking::METRICS,
     job_api::status::METRICS,
     object_store::METRICS,
+    backup::status::METRICS,
     synod_api_zookeeper::METRICS,
     synod_api_consul::METRICS,
 ];

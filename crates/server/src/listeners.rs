@@ -30,7 +30,7 @@ const S3_URLS: &str = "listen-s3-urls";
 const ZOOKEEPER_URLS: &str = "listen-zookeeper-urls";
 
 /// All kinds of addresses that Synod listens on.
-pub const LISTENER_KINDS: [ListenerKind; 13] = [
+pub const LISTENER_KINDS: [ListenerKind; 14] = [
     ListenerKind {
         setting: CLIENT_URLS,
         port: "2379",
@@ -91,6 +91,12 @@ pub const LISTENER_KINDS: [ListenerKind; 13] = [
         port: "none",
         serves: "only [routes](../use/balancing.md#a-listener-for-the-public), \
                  for untrusted clients",
+        admits: "everybody",
+    },
+    ListenerKind {
+        setting: "`synod proxy --https-listen`",
+        port: "none",
+        serves: "the same routes by [HTTPS](../use/balancing.md#https)",
         admits: "everybody",
     },
     ListenerKind {

@@ -14,6 +14,8 @@ mod objects;
 mod outages;
 mod protocols;
 mod proxies;
+mod recording;
+mod restic;
 mod series;
 mod servers;
 mod sizes;
@@ -34,6 +36,8 @@ pub use objects::objects;
 pub use outages::outages;
 pub use protocols::protocols;
 pub use proxies::proxies;
+pub use recording::recording;
+pub use restic::restic;
 pub use series::series;
 pub use sizes::sizes;
 pub use takeover::takeover;
@@ -75,7 +79,10 @@ fn seconds<'a>(args: &[&'a str]) -> Result<&'a str, String> {
     match args {
         ["--seconds", s] => Ok(s),
         [] => Ok("5"),
-        _ => Err("usage: compare consul|etcd|locks|protocols|zookeeper [--seconds S]".into()),
+        _ => {
+            Err("usage: compare consul|etcd|locks|protocols|recording|zookeeper [--seconds S]"
+                .into())
+        }
     }
 }
 

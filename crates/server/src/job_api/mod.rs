@@ -1,7 +1,9 @@
 //! HTTP endpoints and status reporting for jobs.
 
 pub mod access;
+pub mod exec;
 pub(crate) mod list;
+pub mod log_archive;
 pub(crate) mod logs;
 mod reads;
 pub(crate) mod relay_secret;

@@ -1,6 +1,7 @@
 //! Clusters of real processes, real clients and faults: `cargo xtask test --cluster`.
 
 mod alerts;
+mod applications;
 mod backup;
 mod catch_up;
 mod cells;
@@ -48,6 +49,7 @@ mod monitor_crashes;
 mod node_starts;
 mod objects;
 mod objects_faults;
+mod observability;
 mod partitions;
 mod prometheus;
 mod proxy;

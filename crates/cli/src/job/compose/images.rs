@@ -1,10 +1,14 @@
-//! Finds an application's images in the cluster's registry, and pulls those that it lacks.
+//! Finds an application's images in the cluster's registry, builds its own, and pulls the rest.
 
+use super::{ComposeArgs, build, logins};
 use crate::Outcome;
 use crate::client::ConnectArgs;
+use crate::job::with_timeout;
+use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use synod_compose::{ImageSource, Project};
+use synod_compose::{Build, ImageSource, Project};
+use synod_jobs::api::ImageResponse;
 use synod_jobs::{JobClient, JobSnapshot};
 use synod_jobs_containers::Registry;
 use synod_jobs_placement::format_bytes;
@@ -18,14 +22,19 @@ pub(super) struct Missing {
 }
 
 /// Pins each service's image to its digest, and adds the volumes that the image declares, which may
-/// add findings. A dry run pulls nothing.
+/// add findings. A dry run pulls and builds nothing.
 pub(super) async fn pin(
     connect: &ConnectArgs,
     jobs: &JobClient,
     view: &JobSnapshot,
     project: &mut Project,
-    dry_run: bool,
+    args: &ComposeArgs,
 ) -> Outcome<Missing> {
+    let rights = with_timeout(connect, jobs.call::<Value>("ping", &json!({}), None)).await?;
+    if rights.is_some_and(|rights| rights["reads_all_images"] == false) {
+        return pin_through_node(connect, jobs, view, project).await;
+    }
+    let dry_run = args.dry_run;
     let timeout = Duration::from_secs(connect.timeout);
     let late = |_| format!("the cluster's registry did not answer within {} s", connect.timeout);
     let client = jobs.client();
@@ -39,14 +48,25 @@ pub(super) async fn pin(
         let found = tokio::time::timeout(timeout, found).await.map_err(late)?;
         let mut digest = found.map_err(|e| e.to_string())??;
         let mut failure = None;
-        if digest.is_none() {
+        if let Some((engine, settings)) = builder(project, &name, args) {
+            if dry_run {
+                note(&format!("{name} would be built with {engine}"));
+            } else {
+                let built = build::run(engine, &registry, &name, &settings, &architectures).await;
+                digest = Some(built.map_err(|why| format!("nothing was deployed: {name}: {why}"))?);
+            }
+        } else if digest.is_none() {
             match registry.origin_host(&name)?.filter(|_| source == ImageSource::Registry) {
                 None => failure = Some("not in the cluster's registry".to_owned()),
                 Some(host) if dry_run => note(&format!("{name} would be pulled from {host}")),
                 Some(host) => {
                     note(&format!("pulling {name} from {host}"));
                     let progress = |size| note(&format!("{name}: copying {}", format_bytes(size)));
-                    match registry.pull(&name, &architectures, &progress).await {
+                    let login = logins::find(&host).unwrap_or_else(|why| {
+                        note(&format!("pulling without a login: {why}"));
+                        None
+                    });
+                    match registry.pull(&name, &architectures, login, &progress).await {
                         Ok(pulled) => digest = Some(pulled),
                         Err(error) => failure = Some(format!("cannot pull it: {error}")),
                     }
@@ -79,6 +99,51 @@ pub(super) async fn pin(
         )
     });
     Ok(Missing { names, advice })
+}
+
+/// Like [`pin`], for a user who may read only some repositories. It pulls and builds nothing.
+async fn pin_through_node(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    view: &JobSnapshot,
+    project: &mut Project,
+) -> Outcome<Missing> {
+    let (mut declared, mut names, mut reasons) = (BTreeMap::new(), Vec::new(), Vec::new());
+    for name in sources(project).into_keys() {
+        let request = json!({ "name": name });
+        let found =
+            with_timeout(connect, jobs.call::<ImageResponse>("image", &request, None)).await;
+        match found.and_then(|found| found.ok_or_else(|| "upgrade all nodes".to_owned())) {
+            Ok(found) => {
+                let images = project.services.iter_mut().filter_map(|one| one.job.image.as_mut());
+                for image in images.filter(|image| image.name == name) {
+                    image.digest.clone_from(&found.image.digest);
+                }
+                declared.insert(name, found.volumes);
+            }
+            Err(why) => {
+                reasons.push(crate::job::show::indented(&format!("{name}: {why}"), "  "));
+                names.push(name);
+            }
+        }
+    }
+    synod_compose::add_image_volumes(project, &declared, view);
+    let advice =
+        (!names.is_empty()).then(|| format!("images are missing:\n{}", reasons.join("\n")));
+    Ok(Missing { names, advice })
+}
+
+/// Returns the program and the settings with which to build an image, if it is to be built.
+fn builder(project: &Project, name: &str, args: &ComposeArgs) -> Option<(&'static str, Build)> {
+    let settings = project.services.iter().find_map(|service| {
+        service.job.image.as_ref().filter(|image| image.name == name).and(service.build.clone())
+    });
+    let settings = settings.filter(|_| !args.no_build)?;
+    let engine = build::find_engine();
+    if engine.is_none() {
+        note(&format!("{name} is not built, because neither docker nor podman is installed"));
+    }
+    Some((engine?, settings))
 }
 
 /// Returns the `VOLUME` paths of each pinned image, by its name. Images are read for this machine's

@@ -24,6 +24,18 @@ pub(in crate::job) struct ComposeArgs {
     /// Also run the services in this profile
     #[arg(long = "profile", value_name = "NAME", help_heading = "Compose files")]
     pub profiles: Vec<String>,
+    /// Merge this Compose file into the first, instead of compose.override.yaml; repeatable
+    #[arg(long = "override", value_name = "FILE", help_heading = "Compose files")]
+    pub overrides: Vec<PathBuf>,
+    /// Do not read compose.override.yaml
+    #[arg(long, conflicts_with = "overrides", help_heading = "Compose files")]
+    pub no_override: bool,
+    /// Do not build images; use those in the cluster's registry
+    #[arg(long, help_heading = "Compose files")]
+    pub no_build: bool,
+    /// Print the services as they were read, as JSON, without contacting the cluster
+    #[arg(long, conflicts_with_all = ["dry_run", "down"], help_heading = "Compose files")]
+    pub print_config: bool,
     /// Read variables from this file instead of .env
     #[arg(long = "env-file", value_name = "FILE", help_heading = "Compose files")]
     pub env_files: Vec<PathBuf>,
