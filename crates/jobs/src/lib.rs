@@ -81,4 +81,4 @@ pub use synod_jobs_containers::PinnedImage;
 pub use synod_jobs_placement::{
     Gpu, GpuAllocation, GpuRequest, NAME_MAX, Preferences, QueueShare, Strategy,
 };
-pub use synod_oci::{ImageReference, MountSource};
+pub use synod_oci::ImageReference;

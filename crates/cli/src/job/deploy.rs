@@ -139,12 +139,37 @@ pub fn run(args: DeployArgs) -> Outcome {
 
 impl DeployArgs {
     async fn run(mut self) -> Outcome {
-        let file = is_file(&self.name).then(|| jobspec::read(Path::new(&self.name), true));
-        let file = file.transpose()?.map(|file| {
-            self.name.clone_from(&file.job.name);
-            self.hosts.extend(file.hosts);
-            file.job
-        });
+        if !is_file(&self.name) {
+            return self.deploy(None).await;
+        }
+        let groups = jobspec::read(Path::new(&self.name), true)?;
+        let has_several = groups.len() > 1;
+        if has_several {
+            if let Some(option) = self.given.0.iter().find(|option| *option != "--detach") {
+                return Err(format!("{option} does not apply to a file with several groups"));
+            }
+            groups.iter().try_for_each(|group| group.job.validate())?;
+        }
+        for group in groups {
+            self.name.clone_from(&group.job.name);
+            self.hosts.extend(group.hosts);
+            if has_several {
+                // Such a file takes no --no-port, so a group that has no use for a port is a worker.
+                let job = &group.job;
+                let is_checked = job.check_path.is_some() || !job.check.is_default();
+                self.service.no_port = job.extras.ports.is_empty()
+                    && self.hosts.is_empty()
+                    && job.scaling.is_none()
+                    && !is_checked;
+            }
+            self.deploy(Some(group.job)).await?;
+            self.hosts.clear();
+        }
+        Ok(())
+    }
+
+    /// Deploys one service, from a job file's group or from the flags alone.
+    async fn deploy(&mut self, file: Option<Job>) -> Outcome {
         if let Some(application) = &self.application {
             self.name = qualified_name(application, &self.name);
         }

@@ -1,4 +1,4 @@
-//! Parses job files, a subset of Nomad's format. Errors name any unknown field and its block.
+//! Parses job files, a subset of Nomad's format. One error lists all obstacles in a file.
 
 mod constraints;
 mod resources;
@@ -23,11 +23,14 @@ use synod_supervisor::note;
 
 /// Maximum file size in bytes.
 const BYTES_MAX: u64 = 1 << 20;
+/// Maximum groups in a file.
+const GROUPS_MAX: usize = 100;
 
 /// Nomad fields that are accepted and ignored. Other unsupported fields are rejected, because
 /// ignoring them would change the job.
-const IGNORED_FIELDS: [&str; 19] = [
+const IGNORED_FIELDS: [&str; 20] = [
     "grace",
+    "meta",
     "datacenters",
     "region",
     "namespace",
@@ -55,29 +58,35 @@ pub(super) struct JobFile {
     pub hosts: Vec<String>,
 }
 
-/// Reads a file with one job, and warns where its interpretation differs from Nomad's. If `is_service`
-/// is set, the job type defaults to service.
-pub(super) fn read(path: &Path, is_service: bool) -> Outcome<JobFile> {
+/// Reads a job file, and returns a job for each of its groups. Warns where its interpretation differs
+/// from Nomad's. If `is_service` is set, the job type defaults to service.
+pub(super) fn read(path: &Path, is_service: bool) -> Outcome<Vec<JobFile>> {
     let with_path = |e: &dyn std::fmt::Display| format!("in {}: {e}", path.display());
     let size = std::fs::metadata(path).map_err(|e| with_path(&e))?.len();
     if size > BYTES_MAX {
         return Err(with_path(&format!("it has {size} bytes; a job file has at most {BYTES_MAX}")));
     }
     let text = std::fs::read(path).map_err(|e| with_path(&e))?;
-    let read =
-        decode_text(&text).and_then(|text| parse(&text, is_service)).map_err(|e| with_path(&e));
-    let (mut job, notes) = read?;
-    resolve_program_path(path, &mut job).map_err(|e| with_path(&e))?;
-    notes.warnings().iter().for_each(|words| note(&with_path(words)));
-    if is_service && !job.is_service {
-        return Err(with_path(&"type = \"batch\": `synod job run FILE` runs it"));
+    let groups = decode_text(&text).and_then(|text| parse_file(&text, is_service));
+    let (mut files, mut warned) = (Vec::new(), BTreeSet::new());
+    for (mut job, notes) in groups.map_err(|e| with_path(&e))? {
+        resolve_program_path(path, &mut job).map_err(|e| with_path(&e))?;
+        for warning in notes.warnings().into_iter().filter(|text| warned.insert(text.clone())) {
+            note(&with_path(&warning));
+        }
+        if is_service && !job.is_service {
+            return Err(with_path(&"type = \"batch\": `synod job run FILE` runs it"));
+        }
+        files.push(JobFile { job, hosts: notes.hosts });
     }
-    Ok(JobFile { job, hosts: notes.hosts })
+    Ok(files)
 }
 
-/// Warnings and hostnames collected while parsing.
+/// Obstacles, warnings and hostnames collected while parsing.
 #[derive(Default)]
 pub(super) struct ParseNotes {
+    /// The reasons why the file cannot be used.
+    obstacles: Vec<String>,
     /// Ignored fields.
     ignored: BTreeSet<String>,
     cores: Option<String>,
@@ -87,6 +96,19 @@ pub(super) struct ParseNotes {
 }
 
 impl ParseNotes {
+    /// Parses each field of a block. An error is recorded, so that the other fields are still read.
+    pub fn each_field<'a>(
+        &mut self,
+        block: &'a Block,
+        mut parse: impl FnMut(&'a Structure, &mut ParseNotes) -> Outcome,
+    ) {
+        for field in block.body.iter() {
+            if let Err(obstacle) = parse(field, self) {
+                self.obstacles.push(obstacle);
+            }
+        }
+    }
+
     /// Records an ignored field, or rejects an unknown one.
     pub fn ignore_or_reject(
         &mut self,
@@ -113,7 +135,7 @@ impl ParseNotes {
     }
 }
 
-fn parse(text: &str, is_service: bool) -> Outcome<(Job, ParseNotes)> {
+fn parse_file(text: &str, is_service: bool) -> Outcome<Vec<(Job, ParseNotes)>> {
     let body: Body = hcl::parse(text).map_err(|e| {
         let hcl::Error::Parse(e) = e else { return "it cannot be read".to_owned() };
         let (line, column) = (e.location().line(), e.location().column());
@@ -126,20 +148,57 @@ fn parse(text: &str, is_service: bool) -> Outcome<(Job, ParseNotes)> {
         };
         format!("line {line} column {column}: {reason}")
     })?;
-    let (mut job, mut notes) = (None, ParseNotes::default());
-    for structure in body {
+    let (mut jobs, mut obstacles, mut has_job) = (Vec::new(), Vec::new(), false);
+    for structure in body.iter() {
         match structure {
-            Structure::Block(block) if block.identifier() == "job" && job.is_none() => {
-                job = Some(parse_job(block, &mut notes, is_service)?);
+            Structure::Block(block) if block.identifier() == "job" && !has_job => {
+                has_job = true;
+                jobs = parse_groups(block, is_service, &mut obstacles);
             }
             Structure::Block(block) if block.identifier() == "job" => {
-                return Err("there are two jobs: one file has one".into());
+                obstacles.push("a file can have only one job".into());
             }
-            other => return Err(unknown_field(&other, "the file", &["job"])),
+            other => obstacles.push(unknown_field(other, "the file", &["job"])),
         }
     }
-    let job = job.ok_or("there is no job in it: job \"NAME\" { ... }")?;
-    Ok((job, notes))
+    if !has_job {
+        obstacles.push("there is no job in it: job \"NAME\" { ... }".into());
+    }
+    // The job's own fields are read once for each group.
+    let mut seen = BTreeSet::new();
+    obstacles.retain(|obstacle| seen.insert(obstacle.clone()));
+    match &obstacles[..] {
+        [] => Ok(jobs),
+        [only] => Err(only.clone()),
+        all => Err(format!("{} obstacles:\n  {}", all.len(), all.join("\n  "))),
+    }
+}
+
+/// Returns a job for each group of a `job` block, and adds what is wrong to `obstacles`.
+fn parse_groups(
+    block: &Block,
+    is_service: bool,
+    obstacles: &mut Vec<String>,
+) -> Vec<(Job, ParseNotes)> {
+    let groups: Vec<&Block> = block.body.blocks().filter(|b| b.identifier() == "group").collect();
+    if groups.is_empty() || groups.len() > GROUPS_MAX {
+        obstacles.push(format!("the job has {} groups, and needs 1 to {GROUPS_MAX}", groups.len()));
+        return Vec::new();
+    }
+    let mut jobs: Vec<(Job, ParseNotes)> = Vec::new();
+    for group in &groups {
+        let mut notes = ParseNotes::default();
+        let job = parse_job(block, group, groups.len() > 1, &mut notes, is_service);
+        obstacles.append(&mut notes.obstacles);
+        match job {
+            Ok(job) if jobs.iter().any(|(other, _)| other.name == job.name) => {
+                obstacles.push(format!("two groups would both be the job {:?}", job.name));
+            }
+            Ok(job) => jobs.push((job, notes)),
+            Err(obstacle) => obstacles.push(obstacle),
+        }
+    }
+    jobs
 }
 
 pub(super) fn unknown_field(field: &Structure, context: &str, known: &[&str]) -> String {
@@ -147,25 +206,40 @@ pub(super) fn unknown_field(field: &Structure, context: &str, known: &[&str]) ->
         Structure::Attribute(attribute) => format!("{} = ...", attribute.key()),
         Structure::Block(block) => format!("{} {{ ... }}", block.identifier()),
     };
-    format!("{context} has {name}, which is not known here; it may have {}", known.join(", "))
+    format!("{context} has {name}, which is not supported; it may have {}", known.join(", "))
 }
 
 /// Returns a block's only label.
 pub(super) fn label(block: &Block) -> Outcome<String> {
     match &block.labels[..] {
         [label] => Ok(label.as_str().to_owned()),
-        _ => Err(format!("say {} \"NAME\" {{ ... }}", block.identifier())),
+        _ => Err(format!("expected {} \"NAME\" {{ ... }}", block.identifier())),
     }
 }
 
-fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<Job> {
-    let kind = block.body.attributes().find(|a| a.key() == "type").map(text).transpose()?;
-    let name = label(&block)?;
-    let mut job = match kind.map_or(is_service, |kind| kind != "batch") {
-        true => default_service(&name),
-        false => Job { name, ..Job::default() },
+/// Builds the job of one group. Among several groups, it is `JOB-GROUP`, and unless the file names
+/// an application, it belongs to one called `JOB`.
+fn parse_job(
+    block: &Block,
+    group: &Block,
+    has_siblings: bool,
+    notes: &mut ParseNotes,
+    is_service: bool,
+) -> Outcome<Job> {
+    let field = |key: &str| block.body.attributes().find(|a| a.key() == key).map(text).transpose();
+    let (own, mut application) = (label(block)?, field("application")?);
+    let name = if has_siblings { format!("{own}-{}", label(group)?) } else { own.clone() };
+    let mut job = if field("type")?.map_or(is_service, |kind| kind != "batch") {
+        default_service(&name)
+    } else {
+        Job { name, ..Job::default() }
     };
-    let mut groups = 0;
+    if has_siblings {
+        application.get_or_insert(own);
+    }
+    if let Some(application) = &application {
+        job.set_application(application);
+    }
     let known = [
         "type",
         "application",
@@ -178,8 +252,8 @@ fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<
         "periodic",
         "group",
     ];
-    for structure in block.body {
-        match &structure {
+    notes.each_field(block, |structure, notes| {
+        match structure {
             Structure::Attribute(a) => match a.key() {
                 "type" => match &*text(a)? {
                     "batch" => job.is_service = false,
@@ -192,34 +266,30 @@ fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<
                 "priority" => {
                     job.priority = number(a).map_err(|reason| format!("{reason}, 0 to 100"))?;
                 }
-                "application" => job.set_application(&text(a)?),
+                "application" => {}
                 "queue" => job.queue = text(a)?,
                 "strategy" => job.preferences.strategy = strategy(&text(a)?)?,
                 "kind" => job.preferences.kind = text(a)?,
-                _ => notes.ignore_or_reject(&structure, "the job", &known)?,
+                _ => notes.ignore_or_reject(structure, "the job", &known)?,
             },
             Structure::Block(b) => match b.identifier() {
                 "constraint" => job.constraints.push(parse_constraint(b)?),
                 "affinity" => job.preferences.affinities.push(parse_affinity(b)?),
                 "periodic" => job.schedule = Some(super::schedule::parse_periodic(b)?),
-                "group" => {
-                    groups += 1;
-                    parse_group(b, &mut job, notes)?;
-                }
-                _ => notes.ignore_or_reject(&structure, "the job", &known)?,
+                "group" if std::ptr::eq(b, group) => parse_group(b, &mut job, notes)?,
+                "group" => {}
+                _ => notes.ignore_or_reject(structure, "the job", &known)?,
             },
         }
-    }
+        Ok(())
+    });
     if !job.is_service && std::mem::take(&mut job.check) != CheckSettings::default() {
         notes.ignored.insert("check".into());
     }
     if let Some(label) = &notes.service_port {
         move_port_first(&mut job, label)?;
     }
-    match groups {
-        1 => Ok(job),
-        _ => Err(format!("job {:?} has {groups} groups: it has one here", job.name)),
-    }
+    Ok(job)
 }
 
 fn parse_group(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
@@ -237,7 +307,7 @@ fn parse_group(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome 
         "scaling",
         "task",
     ];
-    for structure in block.body.iter() {
+    notes.each_field(block, |structure, notes| {
         match structure {
             Structure::Attribute(a) => match a.key() {
                 "count" => job.count = number(a)?,
@@ -258,8 +328,8 @@ fn parse_group(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome 
                         }
                     }
                 }
-                "network" => parse_network(b, job)?,
-                "service" => parse_service(b, job, notes)?,
+                "network" => parse_network(b, job, notes),
+                "service" => parse_service(b, job, notes),
                 "scaling" => job.scaling = Some(parse_scaling(b)?),
                 "ephemeral_disk" => {
                     for inner in b.body.iter() {
@@ -278,10 +348,11 @@ fn parse_group(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome 
                 _ => notes.ignore_or_reject(structure, "the group", &known)?,
             },
         }
-    }
+        Ok(())
+    });
     match tasks {
         1 => Ok(()),
-        _ => Err(format!("the group has {tasks} tasks: it has one here (`count` runs it often)")),
+        _ => Err(format!("a group has {tasks} tasks, and needs exactly one; use a group for each")),
     }
 }
 
@@ -302,7 +373,7 @@ fn parse_task(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
         "resources",
     ];
     let mut driver = String::from("exec");
-    for structure in block.body.iter() {
+    notes.each_field(block, |structure, notes| {
         match structure {
             Structure::Attribute(a) => match a.key() {
                 "driver" => driver = text(a)?,
@@ -325,27 +396,28 @@ fn parse_task(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
                     let bytes = super::parse_bytes(&bytes)?;
                     job.preferences.inputs.push(Input { bytes, at: like.into() });
                 }
-                "config" => parse_config(b, job)?,
+                "config" => parse_config(b, job, notes),
                 "env" => job.env.extend(parse_variables(b, "NAME = \"value\"")?),
                 "files" => job.env_from.extend(parse_variables(b, "NAME = \"path/of/a/file\"")?),
                 "resources" => parse_resources(b, job, notes)?,
                 _ => notes.ignore_or_reject(structure, "the task", &known)?,
             },
         }
-    }
+        Ok(())
+    });
     match (&*driver, &job.image) {
         ("docker", Some(_)) | ("exec" | "raw_exec", None) => Ok(()),
         ("docker", None) => {
             Err("driver = \"docker\" needs an image: config { image = \"…\" }".into())
         }
         ("exec" | "raw_exec", Some(_)) => Err("an image needs driver = \"docker\"".into()),
-        _ => Err("driver: \"docker\", \"exec\" and \"raw_exec\" are known here".into()),
+        _ => Err(format!("driver = {driver:?}: expected docker, exec or raw_exec")),
     }
 }
 
-fn parse_config(block: &Block, job: &mut Job) -> Outcome {
+fn parse_config(block: &Block, job: &mut Job, notes: &mut ParseNotes) {
     let (mut command, mut arguments) = (None, Vec::new());
-    for structure in block.body.iter() {
+    notes.each_field(block, |structure, _| {
         match structure {
             Structure::Attribute(a) if a.key() == "command" => command = Some(text(a)?),
             Structure::Attribute(a) if a.key() == "image" => {
@@ -357,17 +429,17 @@ fn parse_config(block: &Block, job: &mut Job) -> Outcome {
                 };
                 let word = |e: &Expression| {
                     scalar_text(e).ok_or(
-                    "args are texts, such as \"-c\"; ${...} is not known here: a shell finds ports and the \
-                     like in its environment, $SYNOD_PORT_WEB say",
+                    "args must be strings, such as \"-c\"; ${...} is not supported: a shell finds ports in \
+                     variables such as $SYNOD_PORT_WEB",
                 )
                 };
                 arguments = all.iter().map(word).collect::<Result<_, _>>()?;
             }
             other => return Err(unknown_field(other, "config", &["command", "args", "image"])),
         }
-    }
+        Ok(())
+    });
     job.command = command.into_iter().chain(arguments).collect();
-    Ok(())
 }
 
 fn mib(attribute: &Attribute) -> Outcome<u64> {
@@ -384,7 +456,7 @@ fn scalar_text(expression: &Expression) -> Option<String> {
 
 pub(super) fn text(attribute: &Attribute) -> Outcome<String> {
     scalar_text(attribute.expr()).ok_or_else(|| {
-        format!("{}: a text or a number is taken; ${{...}} is not known here", attribute.key())
+        format!("{}: expected a string or a number; ${{...}} is not supported", attribute.key())
     })
 }
 

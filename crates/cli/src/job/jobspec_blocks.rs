@@ -7,14 +7,14 @@ use hcl::{Block, Structure};
 use std::path::Path;
 use synod_jobs::{CustomMetric, DEFAULT_TARGET_REQUESTS, Job, Port, ScalingPolicy};
 
-/// Parses a `parse_service` block: hostnames and the health check.
-pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
+/// Parses a `service` block: hostnames and the health check.
+pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes) {
     let known = ["name", "port", "host", "check"];
     let in_check =
         ["type", "path", "interval", "timeout", "failures_before_critical", "check_restart"];
-    for structure in block.body.iter() {
+    notes.each_field(block, |structure, notes| {
         match structure {
-            Structure::Attribute(a) => match (a.key(), text(a)?) {
+            Structure::Attribute(a) if known.contains(&a.key()) => match (a.key(), text(a)?) {
                 ("name", name) if name == job.name => {}
                 ("name", name) => {
                     return Err(format!(
@@ -55,8 +55,8 @@ pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes
             }
             other => notes.ignore_or_reject(other, "service", &known)?,
         }
-    }
-    Ok(())
+        Ok(())
+    });
 }
 
 /// Parses a `check_restart` block, after the settings of its check.
@@ -137,8 +137,8 @@ pub(super) fn scaling_metric(
     }
 }
 
-pub(super) fn parse_network(block: &Block, job: &mut Job) -> Outcome {
-    for structure in block.body.iter() {
+pub(super) fn parse_network(block: &Block, job: &mut Job, notes: &mut ParseNotes) {
+    notes.each_field(block, |structure, _| {
         match structure {
             Structure::Attribute(a) if a.key() == "mbits" => {
                 job.extras.bandwidth = number::<u64>(a)?.saturating_mul(1_000_000);
@@ -157,8 +157,8 @@ pub(super) fn parse_network(block: &Block, job: &mut Job) -> Outcome {
             }
             other => return Err(unknown_field(other, "network", &["mbits", "port"])),
         }
-    }
-    Ok(())
+        Ok(())
+    });
 }
 
 /// Parses a block of `NAME = value` pairs.

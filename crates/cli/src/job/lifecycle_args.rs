@@ -41,7 +41,7 @@ pub(super) struct ServiceArgs {
     unset_volume: Vec<String>,
     /// The service listens on no port, like a queue worker, and is healthy while it runs
     #[arg(long, conflicts_with_all = PORT_ARG_IDS)]
-    no_port: bool,
+    pub no_port: bool,
     /// The service uses plain TCP, like a database; stopping it does not wait for connections to
     /// close
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]

@@ -302,7 +302,13 @@ impl JobSpecArgs {
         let is_unnamed = self.name.is_none();
         let mut job = match &self.file {
             Some(path) => {
-                let file = jobspec::read(path, false)?;
+                let mut groups = jobspec::read(path, false)?;
+                let Some(file) = groups.pop().filter(|_| groups.is_empty()) else {
+                    return Err(format!(
+                        "in {}: only `synod deploy` runs a file with several groups",
+                        path.display()
+                    ));
+                };
                 if let Some(host) = file.hosts.first() {
                     return Err(format!(
                         "in {file}: host = {host:?} needs `synod deploy {file}`",

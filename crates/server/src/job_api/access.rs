@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 use synod_http::{Caller, Rejection};
 use synod_jobs::{
-    DEFAULT_APPLICATION, ImageReference, Job, JobChange, JobError, JobSnapshot, MountSource, Scope,
-    Visibility, is_named_after,
+    DEFAULT_APPLICATION, ImageReference, Job, JobChange, JobError, JobSnapshot, Scope, Visibility,
+    is_named_after,
 };
 use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{
@@ -223,13 +223,6 @@ impl Rights<'_> {
         if job.isolation.is_none() && !self.has(&unconfined, KeyPermission::Write) {
             return denied(format!(
                 "application {application:?} may run only isolated containers: use --image, or ask \
-                 for `synod role grant-application --unconfined`"
-            ));
-        }
-        let mut networks = job.isolation.iter().flat_map(|isolation| &isolation.networks);
-        if networks.any(|network| network.shared) && !self.has(&unconfined, KeyPermission::Write) {
-            return denied(format!(
-                "application {application:?} may not join the networks of other applications: ask \
                  for `synod role grant-application --unconfined`"
             ));
         }

@@ -250,6 +250,14 @@ fn a_team_cannot_read_change_or_evict_another_application() {
     let listed = root.ok("job list --application blog");
     assert!(listed.contains("blog-web") && !listed.contains("shop"), "{listed}");
 
+    let group = |name: &str| {
+        format!("group \"{name}\" {{\n task \"a\" {{\n config {{ command = \"true\" }}\n }}\n}}\n")
+    };
+    let file = cluster.dir().join("shop.hcl");
+    std::fs::write(&file, format!("job \"shop\" {{\n{}{}}}", group("a"), group("b")))
+        .expect("a file");
+    assert_eq!(ann.ok(&format!("deploy {} --detach", file.display())), "shop-a\nshop-b\n");
+
     ann.ok("job stop shop-web");
     ann.ok("volume remove shop-data");
     root.ok("role revoke-application ann-role shop");

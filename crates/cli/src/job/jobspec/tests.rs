@@ -236,7 +236,7 @@ fn unknown_fields_are_rejected_by_name() {
         (with("\"exec\"", "\"docker\""), "needs an image"),
         (with("\"exec\"", "\"java\""), "driver"),
         (with("command = \"sh\"", "image = \"a\""), "needs driver"),
-        (with("\"arch\"", "\"${attr.cpu.arch}\""), "${...} is not known"),
+        (with("\"arch\"", "\"${attr.cpu.arch}\""), "${...} is not supported"),
         (with("job \"count\"", "job"), "job \"NAME\""),
         ("variable \"x\" { }".into(), "variable { ... }"),
         (String::new(), "no job"),
@@ -272,4 +272,63 @@ fn system_job_with_check_restart_is_read() {
     let (job, _) = parse(file, true).expect("the file is valid");
     assert!(job.is_service && job.every_node);
     assert_eq!((job.restart_unhealthy_ms, job.validate()), (Some(20_000), Ok(())));
+}
+
+/// Parses a file with one group.
+fn parse(text: &str, is_service: bool) -> Outcome<(Job, ParseNotes)> {
+    parse_file(text, is_service).map(|mut groups| groups.remove(0))
+}
+
+const TWO_GROUPS: &str = r#"job "shop" {
+  priority = 40
+  meta { team = "a" }
+  group "web" {
+    count = 2
+    service {
+      host = "shop.example"
+      tags = ["a"]
+    }
+    task "web" {
+      config { command = "web" }
+    }
+  }
+  group "mail" {
+    task "mail" {
+      config { command = "mail" }
+    }
+  }
+}"#;
+
+#[test]
+fn each_group_becomes_a_job_of_the_application() {
+    let groups = parse_file(TWO_GROUPS, true).expect("the file is valid");
+    let summary = |(job, notes): &(Job, ParseNotes)| {
+        let Job { name, priority, count, command, .. } = job;
+        format!(
+            "{name} {} {priority} {count} {command:?} {:?}",
+            job.application_name(),
+            notes.hosts
+        )
+    };
+    assert_eq!(
+        groups.iter().map(summary).collect::<Vec<_>>(),
+        [r#"shop-web shop 40 2 ["web"] ["shop.example"]"#, r#"shop-mail shop 40 1 ["mail"] []"#]
+    );
+    assert_eq!(groups[0].1.warnings(), ["meta, tags have no effect here"]);
+    let twins = parse_file(&TWO_GROUPS.replace("group \"mail", "group \"web"), true).map(drop);
+    assert!(twins.is_err_and(|why| why.contains("two groups")));
+}
+
+#[test]
+fn all_obstacles_are_listed_at_once() {
+    let text = TWO_GROUPS
+        .replace("priority = 40", "vault { }")
+        .replace("count = 2", "count = -2")
+        .replace("config { command = \"mail\" }", "template { }\n config { ports = [] }");
+    let why =
+        parse_file(&format!("variable \"x\" {{ }}\n{text}"), true).map(drop).expect_err("five");
+    assert!(why.starts_with("5 obstacles"), "{why}");
+    for word in ["variable", "vault", "count = -2", "template", "ports"] {
+        assert!(why.contains(word), "{word}: {why}");
+    }
 }
