@@ -53,7 +53,7 @@ use synod_metrics::Family;
 use synod_supervisor::Outcome;
 
 /// All of a node's metric families, grouped by component.
-pub const METRICS: [&[Family]; 10] = [
+pub const METRICS: [&[Family]; 11] = [
     synod_api_etcd::METRICS,
     synod_kv_runtime::METRICS,
     synod_kv_services::METRICS,
