@@ -12,6 +12,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 use synod_backup::{Manifest, NewMember, Repository, Selection};
+use synod_consensus::Protocol;
 use synod_jobs_placement::format_bytes;
 use synod_kv_runtime::{MemberConfig, MemberHandle, RestoreTarget};
 use synod_kv_state::{KeyRange, KeyValue};
@@ -106,7 +107,7 @@ fn restore_and_compare(repository: &Repository, manifest: &Manifest, dir: &Path)
     let member = NewMember { data_dir: dir.to_owned(), members: vec![name.clone()], name };
     let begin = || {
         let MemberConfig { initial_cluster, token, protocol, .. } = &config;
-        RestoreTarget::create(dir, MEMBER_NAME, initial_cluster, token, *protocol)
+        RestoreTarget::create(dir, MEMBER_NAME, initial_cluster, token, protocol.unwrap_or(Protocol::Raft))
             .map_err(|e| e.to_string())
     };
     synod_backup::restore(repository, manifest, &member, begin, &progress)
