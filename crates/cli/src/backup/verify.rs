@@ -107,8 +107,14 @@ fn restore_and_compare(repository: &Repository, manifest: &Manifest, dir: &Path)
     let member = NewMember { data_dir: dir.to_owned(), members: vec![name.clone()], name };
     let begin = || {
         let MemberConfig { initial_cluster, token, protocol, .. } = &config;
-        RestoreTarget::create(dir, MEMBER_NAME, initial_cluster, token, protocol.unwrap_or(Protocol::Raft))
-            .map_err(|e| e.to_string())
+        RestoreTarget::create(
+            dir,
+            MEMBER_NAME,
+            initial_cluster,
+            token,
+            protocol.unwrap_or(Protocol::Raft),
+        )
+        .map_err(|e| e.to_string())
     };
     synod_backup::restore(repository, manifest, &member, begin, &progress)
         .map_err(|e| e.to_string())?;
