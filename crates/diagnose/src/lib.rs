@@ -8,6 +8,7 @@
 //! **Must not know**: sockets, clocks, and which fault a test injected.
 
 mod addresses;
+mod backups;
 mod cause;
 mod cells;
 mod certificates;
@@ -35,6 +36,7 @@ mod timeline;
 mod workers;
 mod zookeeper;
 
+pub use backups::BackupProblem;
 pub use cause::{Cause, ReportedCause};
 pub use certificates::{CERTIFICATES, CertificateRecord};
 pub use diagnosis::{

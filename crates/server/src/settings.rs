@@ -15,8 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use synod_api_etcd::EtcdConfig;
 use synod_api_zookeeper::Limits as ZooKeeperLimits;
+use synod_backup::Retention;
 use synod_consensus::{Limits, Protocol};
-use synod_jobs::MachineSettings;
+use synod_jobs::{MachineSettings, Schedule};
 use synod_kv_replica::CellLimits;
 use synod_kv_runtime::{ClusterState, MemberConfig};
 use synod_kv_services::login::{Jwt, LoginConfig};
@@ -261,6 +262,18 @@ settings! {
     job_offer: String = String::new(), "SYNOD_JOB_OFFER", "LIST";
     /// Node attributes that jobs can select on, as comma-separated NAME=VALUE pairs [default: none]
     job_attributes: String = String::new(), "SYNOD_JOB_ATTRIBUTES", "LIST";
+    /// Target of scheduled backups: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables) [default: none]
+    backup_to: String = String::new(), "SYNOD_BACKUP_TO", "TARGET";
+    /// Key file that encrypts scheduled backups, from `synod backup key` [default: none]
+    backup_key_file: PathBuf = PathBuf::new(), "SYNOD_BACKUP_KEY_FILE", "FILE";
+    /// When to back up, as a cron expression in UTC, such as "0 3 * * *" [default: none]
+    backup_schedule: Parsed<Option<Schedule>> = Parsed::default(), "SYNOD_BACKUP_SCHEDULE", "CRON";
+    /// Retention rules that are applied after each scheduled backup, such as daily=7,weekly=4 [default: keep all]
+    backup_keep: Parsed<Option<Retention>> = Parsed::default(), "SYNOD_BACKUP_KEEP", "RULES";
+    /// When to restore the latest backup into a temporary cluster and compare, as a cron expression in UTC [default: never]
+    backup_verify_schedule: Parsed<Option<Schedule>> = Parsed::default(), "SYNOD_BACKUP_VERIFY_SCHEDULE", "CRON";
+    /// Age of the last good backup at which an alert fires and `synod doctor` warns, in seconds; 0 disables both [default: 129600]
+    backup_max_age_s: u64 = 129_600, "SYNOD_BACKUP_MAX_AGE_S", "SECONDS";
     /// Maximum size of the archived logs of jobs, in compressed bytes; the job with the most loses its oldest first; 0 disables the archive [default: 1073741824]
     job_log_bytes: u64 = 1 << 30, "SYNOD_JOB_LOG_BYTES", "BYTES";
     /// Retention of the archived logs of jobs, in days; 0 disables the archive [default: 7]
@@ -412,6 +425,7 @@ impl Settings {
         if self.jobs && !self.cluster_file.as_os_str().is_empty() {
             return Err(crate::job_agent::cluster_file_error(&self.cluster_file));
         }
+        crate::backup::schedule::validate(self)?;
         crate::zookeeper::limits(self)?;
         MachineSettings::parse(&self.job_offer, &self.job_attributes)?;
         if self.self_signed_cert_validity == 0 {
