@@ -45,6 +45,7 @@ cargo xtask <command>
   consul-api       run the tests of Consul's Go API package against Synod
   compare consul   measure Consul's API beside Consul; writes docs/internals/performance.md
   compare dashboards  measure dashboards' queries beside Prometheus; writes docs/internals/performance.md
+  compare containers  the latency of a call between two containers, beside HAProxy (needs root)
   compare deploys  what clients notice of updates and faults, beside Docker Swarm; writes docs/internals/performance.md
   compare etcd     measure Synod and etcd in one run; writes docs/internals/performance.md
   compare recording  measure what recording costs a balancer and a worker; writes docs/internals/performance.md
@@ -91,6 +92,7 @@ fn main() -> ExitCode {
         ["consul-api"] => consul_api(&root()),
         ["compare", "consul", rest @ ..] => compare::consul(&root(), rest),
         ["compare", "dashboards"] => compare::dashboards(&root()),
+        ["compare", "containers"] => compare::containers(&root()),
         ["compare", "deploys"] => compare::deploys(&root()),
         ["compare", "etcd", rest @ ..] => compare::etcd(&root(), rest),
         ["compare", "recording", rest @ ..] => compare::recording(&root(), rest),

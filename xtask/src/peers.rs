@@ -67,8 +67,17 @@ const DEBIAN: [(&str, &str); 5] = [
     ("prometheus-alertmanager", "0.25."),
     ("user-mode-linux", "6.1"),
 ];
-/// Docker, its runtimes, and BusyBox for images.
-const DOCKER: [(&str, &str); 4] = [
+/// The judge of Compose files, from conda-forge.
+const DOCKER_COMPOSE: &str = "docker-compose=5.5.1";
+/// The Go module of the OCI distribution specification's conformance suite.
+const OCI_CONFORMANCE: &str =
+    "github.com/opencontainers/distribution-spec/conformance@v0.0.0-20260831232431-97274622c111";
+/// Docker, its runtimes and registry, BusyBox for images, and Let's Encrypt's test server.
+const DOCKER: [(&str, &str); 8] = [
+    ("crun", "1.8."),
+    ("libyajl2", "2.1."),
+    ("docker-registry", "2.8."),
+    ("pebble", "2.4."),
     ("docker.io", "20.10."),
     ("containerd", "1.6."),
     ("runc", "1.1."),
@@ -280,7 +289,19 @@ pub fn reference_zookeeper(root: &Path) -> Result<String, String> {
 pub fn docker(root: &Path) -> Result<(), String> {
     let dir = dir(root);
     std::fs::create_dir_all(&dir).map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
-    DOCKER.iter().chain(&REDIS).try_for_each(|(name, version)| debian(&dir, name, version))
+    DOCKER.iter().chain(&REDIS).try_for_each(|(name, version)| debian(&dir, name, version))?;
+    // Without micromamba or Go, the tests that need these are skipped.
+    let has = |program: &str| Command::new(program).arg("--help").output().is_ok();
+    if has("micromamba") {
+        conda(&dir, "compose-env", &[DOCKER_COMPOSE])?;
+    }
+    let programs = dir.join("go");
+    if has("go") && !programs.join("conformance").exists() {
+        eprintln!("building in target/peers/go: {OCI_CONFORMANCE}");
+        let set = [("GOBIN", &*programs.to_string_lossy()), ("CGO_ENABLED", "0")];
+        crate::run_with(root, "go", &["install", OCI_CONFORMANCE], &set)?;
+    }
+    Ok(())
 }
 
 /// Downloads the jars of these packages and their dependencies into `NAME/lib`.

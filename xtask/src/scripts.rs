@@ -8,7 +8,7 @@ const JS_TOOLS: [&str; 2] = ["typescript@5.9.3", "eslint@9.39.1"];
 const PYTHON_TOOLS: [&str; 2] = ["ruff==0.14.5", "mypy==1.18.2"];
 
 const PAGES: &str = "crates/console/pages/console.js";
-const PROGRAMS: [&str; 18] = [
+const PROGRAMS: [&str; 19] = [
     "crates/cli/src/mapreduce/buckets.py",
     "crates/cli/src/mapreduce/spark.py",
     "crates/synod/tests/cluster/common/counting.py",
@@ -20,6 +20,7 @@ const PROGRAMS: [&str; 18] = [
     "crates/synod/tests/cluster/common/through.py",
     "crates/synod/tests/cluster/common/trees.py",
     "crates/synod/tests/cluster/common/wire.py",
+    "crates/synod/tests/cluster/compose",
     "crates/synod/tests/cluster/console",
     "crates/synod/tests/cluster/consul",
     "crates/synod/tests/cluster/hadoop/course.py",

@@ -50,6 +50,9 @@ enum ObjectCommand {
         /// print the new pair. Invalidates all earlier pairs and presigned URLs
         #[arg(long, conflicts_with = "name")]
         rotate: bool,
+        /// Print one variable per line, as systemd's EnvironmentFile and Docker's --env-file need
+        #[arg(long)]
+        env_file: bool,
     },
     /// Show the storage nodes, their usage and pending replication
     Status,
@@ -85,8 +88,8 @@ pub fn run(args: ObjectArgs) -> Outcome {
         let access = tokio::time::timeout(within, key::credentials(&args.connect, &client)).await;
         let access = access.map_err(|_| format!("no answer within {} s", within.as_secs()))??;
         match args.what {
-            ObjectCommand::Key { name, rotate } => {
-                key::run(&args.connect, &client, access, name.as_deref(), rotate).await
+            ObjectCommand::Key { name, rotate, env_file } => {
+                key::run(&args.connect, &client, access, name.as_deref(), rotate, env_file).await
             }
             ObjectCommand::Status => status(&args.connect).await,
             ObjectCommand::Scrub => scrub(&args.connect, &client, &access).await,

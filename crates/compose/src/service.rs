@@ -321,8 +321,10 @@ fn deployment(service: &mut Section, job: &mut Job, findings: &mut Findings) {
         findings.refuse(&service.path_of("scale"), conflict(&deploy.path_of("replicas")));
     }
     job.count = replicas.or(scale).unwrap_or(1);
-    if deploy.parse("mode", findings, scalar).is_some_and(|mode| mode != "replicated") {
-        findings.refuse(&deploy.path_of("mode"), "only `replicated` is supported");
+    match deploy.parse("mode", findings, scalar).as_deref() {
+        None | Some("replicated") => {}
+        Some("global") => job.every_node = true,
+        Some(_) => findings.refuse(&deploy.path_of("mode"), "expected replicated or global"),
     }
 
     let mut update = deploy.section("update_config", findings);

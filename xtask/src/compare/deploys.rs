@@ -90,3 +90,12 @@ pub fn deploys(root: &Path) -> Result<(), String> {
     }
     write_section(&root.join("docs/internals/performance.md"), "compare deploys", &text)
 }
+
+/// `cargo xtask compare containers`.
+pub fn containers(root: &Path) -> Result<(), String> {
+    peers::docker(root)?;
+    peers::balancers(root)?;
+    let (synod, peers) = (build(root)?, peers::dir(root));
+    let script = "crates/synod/tests/cluster/compose/latency.py";
+    crate::run(root, "python3", &["-B", script, &synod.to_string_lossy(), &peers.to_string_lossy()])
+}

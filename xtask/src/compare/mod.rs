@@ -27,7 +27,7 @@ pub use baseline::older;
 pub use consul::consul;
 pub use cores::cores;
 pub use dashboards::dashboards;
-pub use deploys::deploys;
+pub use deploys::{containers, deploys};
 pub use etcd::etcd;
 pub use idle::idle;
 pub use locks::locks;

@@ -5,14 +5,17 @@ use super::{Program, SourceRevision, gzip, read};
 use std::path::Path;
 
 /// Files installed with the binary: the destination, and the source in `deploy`.
-const FILES: [(&str, &str); 4] = [
+const FILES: [(&str, &str); 7] = [
     ("./usr/lib/systemd/system/synod.service", "synod.service"),
     ("./usr/lib/systemd/system/synod-worker.service", "synod-worker.service"),
+    ("./usr/lib/systemd/system/synod-container-worker.service", "synod-container-worker.service"),
+    ("./usr/lib/systemd/system/synod-proxy.service", "synod-proxy.service"),
     (CONFFILES[0], "synod.toml"),
     (CONFFILES[1], "worker.env"),
+    (CONFFILES[2], "proxy.env"),
 ];
 /// Conffiles, whose local changes survive an upgrade.
-const CONFFILES: [&str; 2] = ["./etc/synod/synod.toml", "./etc/synod/worker.env"];
+const CONFFILES: [&str; 3] = ["./etc/synod/synod.toml", "./etc/synod/worker.env", "./etc/synod/proxy.env"];
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
 
 /// Install paths of the shell completion scripts.

@@ -38,6 +38,7 @@ pub(super) async fn run(
     caller: KeyPair,
     name: Option<&str>,
     rotates: bool,
+    one_per_line: bool,
 ) -> Outcome {
     let pair = match name {
         _ if rotates => rotate(client, &caller).await?,
@@ -46,6 +47,9 @@ pub(super) async fn run(
     };
     match connect.output {
         OutputFormat::Json => println!("{}", serde_json::json!(pair)),
+        OutputFormat::Text if one_per_line => {
+            println!("{}", shell_variables(&pair).replacen(" AWS_SECRET", "\nAWS_SECRET", 1));
+        }
         OutputFormat::Text => println!("{}", shell_variables(&pair)),
     }
     Ok(())

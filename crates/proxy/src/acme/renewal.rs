@@ -1,6 +1,6 @@
 //! Follows the cluster's certificates, and orders those that are due.
 
-use super::protocol::{Account, Http, generate_account_key};
+use super::protocol::{Http, describe, generate_account_key, obtain, open_account};
 use super::{Certificates, Loaded, certificate_file};
 use crate::Catalog;
 use bytes::Bytes;
@@ -237,7 +237,7 @@ async fn account_key(session: &Session) -> Result<Vec<u8>, String> {
     if let Some(file) = session.files().get(ACCOUNT_FILE).await.map_err(failed)? {
         return Ok(file.contents.to_vec());
     }
-    let key = generate_account_key()?;
+    let key = generate_account_key().map_err(describe)?;
     session.files().set_secret(ACCOUNT_FILE, key.clone()).await.map_err(failed)?;
     Ok(key)
 }
@@ -251,18 +251,14 @@ async fn order(
 ) -> Result<CertificateRecord, String> {
     let AcmeSettings { directory, email, http } = settings;
     let key = account_key(session).await?;
-    let mut account = Account::open(http.clone(), directory, &key, email.as_deref()).await?;
-    let (placed, challenge) = account.order(host).await?;
-    if let Some(challenge) = challenge {
-        let key = format!("{CHALLENGES}{}", challenge.token);
-        client
-            .put(&key, challenge.answer.clone(), session.id())
-            .await
-            .map_err(|e| e.to_string())?;
+    let account = open_account(http.clone(), directory, key, email.as_deref()).await;
+    let serve = async |token: &str, answer: &str| -> Result<(), String> {
+        let key = format!("{CHALLENGES}{token}");
+        client.put(&key, answer.to_owned(), session.id()).await.map_err(|e| e.to_string())?;
         sleep(PROPAGATION_DELAY).await;
-        account.validate(&placed, &challenge).await?;
-    }
-    let pem = account.finalize(&placed).await?;
+        Ok(())
+    };
+    let pem = obtain(&account.map_err(describe)?, host, serve).await.map_err(describe)?;
     let Loaded { not_before, not_after, .. } = Loaded::parse(pem.as_bytes())?;
     let generation = store_file(session, host, pem).await?;
     let record =

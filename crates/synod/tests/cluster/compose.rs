@@ -1,6 +1,7 @@
 //! A Compose file with a web service, PostgreSQL and Redis runs on `synod up --jobs`.
 
 mod images;
+mod scripts;
 
 use crate::common::http::try_http;
 use crate::common::shell::{foreground_command, run, synod, text};

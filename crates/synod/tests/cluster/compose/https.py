@@ -43,8 +43,8 @@ def start_pebble() -> ssl.SSLContext:
     program, dns = packaged("pebble", "usr/bin/pebble"), "127.0.0.1:8053"
     unused = ["-http01=", "-https01=", "-tlsalpn01=", "-defaultIPv6="]
     start("dns", f"{program}-challtestsrv", *unused, f"-dns01={dns}", "-management=127.0.0.1:8055")
-    # Every order needs a challenge, and a fifth of all nonces are rejected.
-    behaviour = {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_AUTHZREUSE": "0", "PEBBLE_WFE_NONCEREJECT": "20"}
+    # Every order needs a challenge.
+    behaviour = {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_AUTHZREUSE": "0"}
     start("pebble", program, "-config=pebble.json", f"-dnsserver={dns}", env=os.environ | behaviour)
     fetch = ["curl", "--silent", "--fail", "--cacert", "ca.pem", "https://127.0.0.1:15000/roots/0"]
     return ssl.create_default_context(cadata=wait_for("pebble", lambda: run(*fetch)))

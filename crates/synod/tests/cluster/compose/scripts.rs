@@ -1,0 +1,54 @@
+//! Runs the Python scripts in this directory, which compare Synod with its peers.
+
+use super::images::packaged;
+use std::path::Path;
+use std::process::Command;
+use synod_testkit::{require_peer, require_program, require_root};
+
+const COMPOSE: &str = "compose-env/bin/docker-compose";
+
+/// Runs a script that needs these files in `target/peers`.
+fn run(script: &str, needs: &[&str], args: &[String]) {
+    require_root("create namespaces");
+    require_program("ip", "apt-get install iproute2");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let peers = root.join("../../target/peers");
+    needs.iter().for_each(|path| require_peer(&peers.join(path)));
+    let mut python = Command::new("python3");
+    python.arg("-B").arg(root.join("tests/cluster/compose").join(script));
+    let status = python.arg(env!("CARGO_BIN_EXE_synod")).arg(peers).args(args).status();
+    assert!(status.expect("python3 starts").success(), "{script} failed");
+}
+
+/// `COMPOSE_SAMPLES=DIR` reads each `DIR/*/compose.yaml` instead of this repository's files.
+#[test]
+fn files_are_read_as_docker_compose_reads_them() {
+    run("agree.py", &[COMPOSE], &Vec::from_iter(std::env::var("COMPOSE_SAMPLES")));
+}
+
+#[test]
+fn applications_answer_as_under_docker_and_survive_faults() {
+    require_program("iptables", "apt-get install iptables");
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    crate::common::postgres::programs();
+    packaged("docker.io", "usr/sbin/dockerd");
+    run("applications.py", &[COMPOSE, "deb/docker-registry", "deb/pebble", "deb/redis-tools"], &[]);
+}
+
+#[test]
+fn containers_run_under_crun_within_their_limits() {
+    run("crun.py", &["deb/crun", "deb/libyajl2", "deb/docker.io"], &[]);
+}
+
+#[test]
+fn certificate_is_issued_and_renewed_although_the_renewing_balancer_dies() {
+    require_program("openssl", "apt-get install openssl");
+    require_program("curl", "apt-get install curl");
+    run("https.py", &["deb/pebble"], &[]);
+}
+
+#[test]
+fn registry_passes_the_oci_conformance_suite() {
+    run("conformance.py", &["go/conformance"], &[]);
+}
