@@ -72,7 +72,9 @@ impl Project {
     pub fn carry_over(&mut self, view: &JobSnapshot) {
         for service in &mut self.services {
             service.keep_seeds(view);
-            if let Some(stored) = view.jobs.get(&service.job.name).filter(|_| service.job.every_node) {
+            if let Some(stored) =
+                view.jobs.get(&service.job.name).filter(|_| service.job.every_node)
+            {
                 service.job.count = stored.record.job.count;
             }
             if let (Some(scaling), Some(stored)) =

@@ -15,7 +15,8 @@ const FILES: [(&str, &str); 7] = [
     (CONFFILES[2], "proxy.env"),
 ];
 /// Conffiles, whose local changes survive an upgrade.
-const CONFFILES: [&str; 3] = ["./etc/synod/synod.toml", "./etc/synod/worker.env", "./etc/synod/proxy.env"];
+const CONFFILES: [&str; 3] =
+    ["./etc/synod/synod.toml", "./etc/synod/worker.env", "./etc/synod/proxy.env"];
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
 
 /// Install paths of the shell completion scripts.
