@@ -264,6 +264,6 @@ mod tests {
         assert!(refused("ES256", None, None).contains("priv-key"));
         assert!(refused("HS256", Some(&cert), None).contains("priv-key"));
         assert!(refused("RS256", None, Some(&key)).contains("wrong key type"));
-        assert!(refused("ES256", Some(&other), Some(&key)).contains("together"));
+        assert!(refused("ES256", Some(&other), Some(&key)).contains("does not match"));
     }
 }

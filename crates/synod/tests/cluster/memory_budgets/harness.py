@@ -11,6 +11,7 @@ import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any, Callable, Iterable, Optional
 from urllib.parse import quote
 
@@ -28,6 +29,11 @@ class Refused(Exception):
 #: A limit's name, a size that is served, a size that is refused, a part of the refusal, and a
 #: function that sends a request of a size.
 Limit = tuple[str, int, int, str, Callable[[int], Any]]
+
+
+def fail(reason: str) -> None:
+    print(f"FAILED {reason}", flush=True)
+    failures.append(reason)
 
 
 def connect(port: int, source: str = "127.0.0.1") -> socket.socket:
@@ -97,11 +103,14 @@ def up_to(add: Callable[[int], Any]) -> Callable[[int], None]:
 
 
 class Processes(ExitStack):
-    """A new node with these flags, and whatever else a section starts."""
+    """A new node with these flags and files, and whatever else a section starts."""
 
-    def __init__(self, *flags: str) -> None:
+    def __init__(self, *flags: str, files: Optional[dict[str, str]] = None) -> None:
         super().__init__()
         self.dir = self.enter_context(tempfile.TemporaryDirectory(dir="."))
+        for name, text in (files or {}).items():
+            Path(self.dir, name).parent.mkdir(exist_ok=True)
+            Path(self.dir, name).write_text(text)
         ports = dict(client=CLIENT, peer=PEER, s3=S3, zookeeper=ZOOKEEPER, consul=CONSUL)
         urls = [f"--listen-{api}-urls=http://127.0.0.1:{port}" for api, port in ports.items()]
         self.start("server", "--data-dir=data", "--listen-http-urls=", *urls, *flags)
@@ -119,7 +128,7 @@ class Processes(ExitStack):
         def stop() -> None:
             if child.poll() is not None:
                 log.seek(0)
-                failures.append(f"{args[0]} ended with {child.returncode}: {log.read()[-2000:]}")
+                fail(f"{args[0]} ended with {child.returncode}: {log.read()[-2000:]}")
             child.kill()
             child.wait()
 
@@ -133,7 +142,7 @@ def serves_others() -> bytes:
 def expect(name: str, found: Any, wanted: Any) -> None:
     print(f"checked {name}", flush=True)
     if found != wanted:
-        failures.append(f"{name}: expected {wanted!r}, found {found!r:.400}")
+        fail(f"{name}: expected {wanted!r}, found {found!r:.400}")
 
 
 def check(*limits: Limit) -> None:
@@ -144,16 +153,16 @@ def check(*limits: Limit) -> None:
         try:
             send(served)
         except Refused as why:
-            failures.append(f"{name}: {served} is refused: {why!s:.400}")
+            fail(f"{name}: {served} is refused: {why!s:.400}")
         begun = time.monotonic()
         try:
             send(refused)
-            failures.append(f"{name}: {refused} is served")
+            fail(f"{name}: {refused} is served")
         except Refused as why:
             if text not in str(why):
-                failures.append(f"{name}: expected {text!r} in {why!s:.400}")
+                fail(f"{name}: expected {text!r} in {why!s:.400}")
             elif (took := time.monotonic() - begun) > SCALE:
-                failures.append(f"{name}: the refusal took {took:.1f} s")
+                fail(f"{name}: the refusal took {took:.1f} s")
         serves_others()
 
 
@@ -205,6 +214,15 @@ def snappy(*literals: bytes) -> bytes:
     """Returns a snappy block of these literals, each with five bytes before it."""
     encoded = (b"\xfc" + (len(one) - 1).to_bytes(4, "little") + one for one in literals)
     return varint(sum(map(len, literals))) + b"".join(encoded)
+
+
+def crc32c(data: bytes) -> int:
+    crc = 0xFFFFFFFF
+    for byte in data:
+        crc ^= byte
+        for _ in range(8):
+            crc = crc >> 1 ^ (0x82F63B78 if crc & 1 else 0)
+    return crc ^ 0xFFFFFFFF
 
 
 def receive(stream: socket.socket, count: int) -> bytes:

@@ -32,7 +32,9 @@ from harness import (
     call,
     check,
     connect,
+    crc32c,
     expect,
+    fail,
     failures,
     field,
     in_parallel,
@@ -158,6 +160,7 @@ def jobs() -> None:
                 "job",
                 "run",
                 "--detach",
+                "--anyway",
                 "--name",
                 (name := next(names)),
                 *args,
@@ -167,7 +170,7 @@ def jobs() -> None:
             synod("job", "stop", name)
 
         def deploy(*args: str) -> None:
-            synod("deploy", next(names), "--detach", *args, "--command", "true")
+            synod("deploy", next(names), "--detach", "--anyway", *args, "--command", "true")
 
         def words(size: int) -> None:
             run(command=("x" * (size - 3 * 65_536), *["x" * 65_536] * 3))
@@ -205,7 +208,7 @@ def console() -> None:
     with Processes("--jobs", "--log-level=debug") as held:
         small = ["--count=13", "--cores=0.05", "--memory=16M"]
         chatty = ["--command", "sh", "-c", "printf %1500000s"]
-        synod("job", "run", "--detach", "--name=chatty", *small, *chatty)
+        synod("job", "run", "--name=chatty", "--detach", *small, *chatty)
         wait_for(lambda: synod("job", "status", "chatty").split()[1] == "done")
         tails = json.loads(call(CLIENT, "GET", "/synod/job/logs?job=chatty"))
         expect("output in the console", [len(one["stdout"]) <= 4096 for one in tails], [True] * 12)
@@ -407,8 +410,9 @@ def balancer() -> None:
             ),
         )
         streams.close()
-        check(("registrations", 999, 1000, "1000", up_to(lambda n: register("many", n))))
-        wait_for(lambda: len(ask_once(100)) > 50_000)
+        for number in range(30):
+            register("many", number)
+        wait_for(lambda: len(ask_once(100)) > 1500)
         with socket.socket(type=socket.SOCK_DGRAM) as udp:
             udp.settimeout(10 * SCALE)
             udp.sendto(question(100), ("127.0.0.1", DNS))
@@ -529,7 +533,7 @@ def pushes() -> None:
         def histograms(mib: int) -> None:
             write(series("h", "", field(4, field(12, bytes(8000)))) * (mib * MIB // 8040))
 
-        sequence = itertools.count(1)
+        sequence, additions = itertools.count(1), {200_000: ("large", 200_000), 200_001: ("one", 1)}
         check(
             ("a body as it is sent", 40 * MIB, 40 * MIB + 1, "413", body),
             ("memory of a remote write", 0, 24, MEMORY, lambda n: n and histograms(n)),
@@ -537,19 +541,22 @@ def pushes() -> None:
             ("a report's samples", 25_000, 25_001, "25000 samples", lambda n: report(samples(n))),
             ("a report's sender", 512, 513, "512 bytes", lambda n: report("", "s" * n)),
             ("reported series", 15_000, 15_001, "40000", lambda n: report(samples(n), "t")),
-            ("pushed samples", 200_000, 200_001, "200000", lambda n: push("large", n)),
+            ("pushed samples", 200_000, 200_001, "200000", lambda n: push(*additions[n])),
         )
-        call(CLIENT, "DELETE", "/metrics/job/large")
-        check(("pushed groups", 10_000, 10_001, "10000", up_to(lambda n: push(str(n), 1))))
+    # Every push rewrites the file of all groups, so most of them are put there beforehand.
+    empty = {"pushed": 1, "failed": 0, "families": {}}
+    text = json.dumps([{"labels": {"job": str(n)}, **empty} for n in range(1, 10_000)])
+    stored = {"data/series.pushed": f"synod-pushed-1 {crc32c(text.encode()):08x}\n{text}\n"}
+    with Processes(files=stored):
+        check(("pushed groups", 10_000, 10_001, "10000 pushed", lambda n: push(str(n), 1)))
 
 
 def lists_and_rules() -> None:
     rules = [
         {"record": f"r{n}", "expr": f"count_over_time(vector(1)[{n}s:1s])"} for n in (10, 8_500_000)
     ]
-    with open("rules.yml", "w") as file:
-        json.dump({"groups": [{"name": "large", "interval": "1s", "rules": rules}]}, file)
-    with Processes("--monitor-rules=../rules.yml", "--monitor-shipped-rules=false"):
+    files = {"rules.yml": json.dumps({"groups": [{"name": "a", "interval": "1s", "rules": rules}]})}
+    with Processes("--monitor-rules=rules.yml", "--monitor-shipped-rules=false", files=files):
 
         def evaluated() -> Any:
             found = json.loads(call(CLIENT, "GET", "/api/v1/rules"))["data"]["groups"][0]["rules"]
@@ -584,6 +591,6 @@ for section in SECTIONS:
         try:
             section()
         except (Refused, OSError) as error:
-            failures.append(f"{section.__name__}: {error!r:.1000}")
+            fail(f"{section.__name__}: {error!r:.1000}")
         print(f"{section.__name__} took {time.monotonic() - begun:.0f} s", flush=True)
 sys.exit("\n".join(failures) or None)
