@@ -3,7 +3,7 @@
 use crate::findings::Section;
 use crate::syntax::{count, duration_ms, port_range, scalar};
 use crate::{Findings, Service};
-use synod_jobs::{DEFAULT_TARGET_REQUESTS, Port, ScalingPolicy};
+use synod_jobs::{DEFAULT_TARGET_REQUESTS, Port, ScalingPolicy, Schedule};
 
 /// The name of the port that the balancer serves, if the file does not publish it.
 const HTTP_PORT: &str = "http";
@@ -23,6 +23,10 @@ pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut 
     }
     if let Some(priority) = section.parse("priority", findings, count) {
         service.job.priority = u8::try_from(priority).unwrap_or(u8::MAX);
+    }
+    if let Some(cron) = section.parse("schedule", findings, scalar) {
+        let time_zone = section.parse("time_zone", findings, scalar);
+        service.job.schedule = Some(Schedule { time_zone, ..Schedule::new(&cron) });
     }
     if let Some(value) = section.take("scaling") {
         scaling(service, Section::new(section.path_of("scaling"), value, findings), findings);

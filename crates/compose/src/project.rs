@@ -137,7 +137,11 @@ fn resolve_dependencies(services: &mut [Service], findings: &mut Findings) {
         service.dependencies.retain(|dependency| names.contains(&dependency.service));
     }
     for service in services {
-        service.set_lifetime(one_off.contains(&service.name), findings);
+        let is_scheduled = service.job.schedule.is_some();
+        if is_scheduled && one_off.contains(&service.name) {
+            findings.refuse(&service.path(), "no service can wait for the end of a scheduled one");
+        }
+        service.set_lifetime(is_scheduled || one_off.contains(&service.name), findings);
     }
 }
 

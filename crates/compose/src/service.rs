@@ -125,7 +125,7 @@ impl Service {
             (_, None) | (true, Some("no" | "false")) => {}
             (false, Some("always" | "unless-stopped")) => {}
             (true, _) => {
-                findings.ignore(&path, "it runs once, because a service waits for its end")
+                findings.ignore(&path, "it runs to completion, and is not restarted")
             }
             (false, _) => findings.ignore(&path, "the service is restarted whenever it exits"),
         }

@@ -229,9 +229,12 @@ async fn run_stage(
     }
     for (step, version) in stage.iter().zip(versions) {
         let job = &step.service.job;
-        let ready = match job.is_service {
-            true => wait_healthy(connect, jobs, &job.name, version).await,
-            false => wait_finished(connect, jobs, &job.name).await,
+        let ready = if job.is_service {
+            wait_healthy(connect, jobs, &job.name, version).await
+        } else if job.schedule.is_some() {
+            Ok(())
+        } else {
+            wait_finished(connect, jobs, &job.name).await
         };
         ready.map_err(|error| format!("{error}\nservices of later stages were not changed"))?;
     }

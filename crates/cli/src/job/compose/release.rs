@@ -71,6 +71,10 @@ impl Pending {
         project.carry_over(view);
         for service in &mut project.services {
             let at = format!("services.{}", service.name);
+            match service.job.clone().with_zone_rules() {
+                Ok(job) => service.job = job,
+                Err(why) => project.findings.refuse(&at, why),
+            }
             for upload in std::mem::take(&mut service.uploads) {
                 match pack(&upload) {
                     Ok(archive) => pending.add_archive(service, &upload.path, archive, view),

@@ -2,7 +2,6 @@
 renewing it is killed, together with a node. A host that it cannot validate is reported."""
 
 import http.client
-import json
 import os
 import socket
 import ssl
@@ -10,7 +9,8 @@ import subprocess
 import time
 from pathlib import Path
 
-from harness import SCALE, SYNOD, main, packaged, run, start, start_cluster, synod, wait_for
+from harness import SCALE, SYNOD, main, start, start_cluster, synod, wait_for
+from pebble import OPTIONS, point, start_pebble
 
 HOST, UNREACHABLE = "shop.example", "elsewhere.example"
 LIFETIME_S = int(40 * SCALE)
@@ -18,43 +18,10 @@ LIFETIME_S = int(40 * SCALE)
 BALANCERS = ["127.0.1.1", "127.0.1.2"]
 
 
-def point(host: str, address: str) -> None:
-    connection = http.client.HTTPConnection("127.0.0.1:8055")
-    for path in ("/clear-a", "/add-a"):
-        connection.request("POST", path, json.dumps({"host": f"{host}.", "addresses": [address]}))
-        connection.getresponse().read()
-
-
-def start_pebble() -> ssl.SSLContext:
-    """Starts the CA and its DNS server. Returns a context that trusts what it issues."""
-    key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", "ca.key"]
-    extensions = ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:false"]
-    run("openssl", "req", "-x509", *key, "-subj", "/CN=pebble", *extensions, "-out", "ca.pem")
-    settings = {
-        "listenAddress": "127.0.0.1:14000",
-        "managementListenAddress": "127.0.0.1:15000",
-        "certificate": "ca.pem",
-        "privateKey": "ca.key",
-        "httpPort": 80,
-        "tlsPort": 443,
-        "certificateValidityPeriod": LIFETIME_S,
-    }
-    Path("pebble.json").write_text(json.dumps({"pebble": settings}))
-    program, dns = packaged("pebble", "usr/bin/pebble"), "127.0.0.1:8053"
-    unused = ["-http01=", "-https01=", "-tlsalpn01=", "-defaultIPv6="]
-    start("dns", f"{program}-challtestsrv", *unused, f"-dns01={dns}", "-management=127.0.0.1:8055")
-    # Every order needs a challenge.
-    behaviour = {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_AUTHZREUSE": "0"}
-    start("pebble", program, "-config=pebble.json", f"-dnsserver={dns}", env=os.environ | behaviour)
-    fetch = ["curl", "--silent", "--fail", "--cacert", "ca.pem", "https://127.0.0.1:15000/roots/0"]
-    return ssl.create_default_context(cadata=wait_for("pebble", lambda: run(*fetch)))
-
-
 def start_balancer(address: str) -> subprocess.Popen[bytes]:
     ports = {"listen": 8080, "public-listen": 80, "https-listen": 443, "pages": 8404, "dns": 8600}
     listeners = [f"--{flag}={address}:{port}" for flag, port in ports.items()]
-    authority = ["--acme-directory=https://127.0.0.1:14000/dir", "--acme-cacert=ca.pem"]
-    return start(address, SYNOD, "proxy", *listeners, *authority, "--acme-email=ops@example.com")
+    return start(address, SYNOD, "proxy", *listeners, *OPTIONS, "--acme-email=ops@example.com")
 
 
 def serial(context: ssl.SSLContext, address: str) -> str:
@@ -74,9 +41,9 @@ def test() -> None:
     Path("seal").write_text("k" * 32 + os.urandom(16).hex())
     Path("seal").chmod(0o600)
     machines = start_cluster(3, "--sealing-key-file=seal")
-    context = start_pebble()
+    context = start_pebble(LIFETIME_S)
     balancers = {address: start_balancer(address) for address in BALANCERS}
-    wait_for("the DNS server", lambda: point(HOST, BALANCERS[0]) is None)
+    wait_for("the DNS server", lambda: point(HOST, BALANCERS[0]))
     synod("route", "set", HOST, "web", "--certificate=auto")
     first = wait_for("a certificate", lambda: serial(context, BALANCERS[0]))
     wait_for("the other balancer", lambda: serial(context, BALANCERS[1]) == first)

@@ -49,6 +49,14 @@ fn certificate_is_issued_and_renewed_although_the_renewing_balancer_dies() {
 }
 
 #[test]
+fn three_machines_serve_an_application_as_the_manual_says() {
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    require_program("curl", "apt-get install curl");
+    run("manual.py", &["deb/pebble", "deb/docker.io"], &[]);
+}
+
+#[test]
 fn registry_passes_the_oci_conformance_suite() {
     run("conformance.py", &["go/conformance"], &[]);
 }

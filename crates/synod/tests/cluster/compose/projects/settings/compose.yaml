@@ -31,6 +31,10 @@ services:
     image: 127.0.0.1:5000/busybox:1
     command: grep -q planted /seed/file
     volumes: ["./seed:/seed:ro"]
+  nightly:
+    image: 127.0.0.1:5000/busybox:1
+    command: "true"
+    x-synod: { schedule: "0 3 1 1 *", time_zone: Europe/Berlin }
   dns:
     image: 127.0.0.1:5000/dns:1
     command: dns -defaultIPv4=192.0.2.9 -dns01=:53 -http01= -https01= -tlsalpn01=
