@@ -124,9 +124,7 @@ impl Service {
         match (is_one_off, self.restart.as_deref()) {
             (_, None) | (true, Some("no" | "false")) => {}
             (false, Some("always" | "unless-stopped")) => {}
-            (true, _) => {
-                findings.ignore(&path, "it runs to completion, and is not restarted")
-            }
+            (true, _) => findings.ignore(&path, "it runs to completion, and is not restarted"),
             (false, _) => findings.ignore(&path, "the service is restarted whenever it exits"),
         }
         // A published port may be a database's, whose connections never drain. Docker does not wait
