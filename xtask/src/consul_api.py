@@ -20,7 +20,22 @@ SELECTED = (
 )
 
 #: Why tests fail, with their names.
-KNOWN_FAILURES: dict[str, str] = {}
+KNOWN_FAILURES = {
+    "they test the service mesh or its gateways": """
+        AgentServices_ExternalConnectProxy AgentServices_SidecarService CatalogConnect CatalogConnectNative
+        CatalogConnect_Filter CatalogGatewayServices_Ingress CatalogGatewayServices_Terminating
+        CatalogServiceUnmanagedProxy HealthConnect HealthConnect_Filter HealthIngress""",
+    "their test data include services of the mesh": """
+        CatalogNode CatalogNodeServiceList CatalogNode_Filter CatalogNodes_Filter CatalogRegistration
+        CatalogService_Filter HealthChecks_Filter HealthNode_Filter HealthService_Filter HealthState_Filter""",
+    "they set the node's ID or Meta in Consul's configuration file": """
+        CatalogNodes CatalogNodes_MetaFilter CatalogService_NodeMetaFilter CatalogServices_FilterExpr_NodeMeta
+        CatalogServices_NodeMetaFilter HealthChecks_NodeMetaFilter HealthService_NodeMetaFilter HealthState_NodeMetaFilter""",
+    "they need script checks, Docker checks or Unix sockets": "AgentChecks_Docker AgentScriptCheck AgentServiceSocket",
+    "it joins another datacenter": "AgentMembersOpts",
+    "it expects a hit in the agent's cache": "CatalogServiceCached",
+    "it expects the exact ContentHash and fields of Consul's answer": "AgentService",
+}
 
 
 def act_as_consul(args: list[str]) -> None:

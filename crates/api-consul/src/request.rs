@@ -146,8 +146,8 @@ impl Params {
 
     /// Refuses parameters that would change the answer if they were obeyed.
     fn check_scope(&self) -> Result<()> {
+        check_datacenter(self.text("dc"))?;
         for (name, only, feature) in [
-            ("dc", DATACENTER, "datacenters other than dc1"),
             ("ns", "default", "namespaces"),
             ("partition", "default", "admin partitions"),
             ("peer", "", "cluster peering"),
@@ -174,6 +174,14 @@ impl Params {
             wait: if wait.is_zero() { DEFAULT_WAIT } else { wait.min(WAIT_MAX) },
         })
     }
+}
+
+/// Refuses another datacenter with the status and the words that Consul's clients know.
+pub fn check_datacenter(name: &str) -> Result<()> {
+    if !name.is_empty() && name != DATACENTER {
+        return Err(Error::Rejected(format!("No path to datacenter: there is only {DATACENTER}")));
+    }
+    Ok(())
 }
 
 /// Returns a request's token: from `?token=`, `X-Consul-Token` or `Authorization: Bearer`.
@@ -440,7 +448,7 @@ mod tests {
             ("GET", "/v1/kv/%ff", 400),
             ("POST", "/v1/kv/a", 405),
             ("GET", "/v1/session/create", 405),
-            ("GET", "/v1/kv/a?dc=other", 501),
+            ("GET", "/v1/kv/a?dc=other", 500),
             ("GET", "/v1/kv/a?filter=x", 501),
             ("GET", "/v1/catalog/connect/web", 501),
             ("PUT", "/v1/catalog/services", 405),

@@ -141,11 +141,16 @@ fn parse_lock_delay(json: &Value) -> Result<Duration> {
 /// Returns the IDs of the session's node checks and those of its service checks.
 fn parse_checks(json: &Value) -> Result<(Vec<String>, Vec<String>)> {
     let mut node_checks = Vec::new();
-    if field(json, "Checks").is_none() && field(json, "NodeChecks").is_none() {
+    // As in Consul, only `NodeChecks` or an empty `Checks` replaces the default.
+    let is_emptied = field(json, "Checks").is_some() && list(json, "Checks")?.is_empty();
+    if !is_emptied && field(json, "NodeChecks").is_none() {
         node_checks.push(NODE_CHECK.to_owned());
     }
     for id in list(json, "Checks")?.iter().chain(list(json, "NodeChecks")?) {
-        node_checks.push(id.as_str().ok_or_else(|| invalid_field("Checks"))?.to_owned());
+        let id = id.as_str().ok_or_else(|| invalid_field("Checks"))?.to_owned();
+        if !node_checks.contains(&id) {
+            node_checks.push(id);
+        }
     }
     let ids =
         list(json, "ServiceChecks")?.iter().map(|one| text_field(one, "ID").map(str::to_owned));
@@ -337,6 +342,8 @@ mod tests {
     fn only_the_own_nodes_check_is_a_lease() {
         let own = record(r#"{"Checks": ["serfHealth", "disk"], "ServiceChecks": [{"ID": "web"}]}"#);
         assert!(own.checks_node && own.checks().eq(["disk", "web"]));
+        assert!(record(r#"{"Checks": ["disk"]}"#).checks_node);
+        assert!(!record(r#"{"NodeChecks": ["disk"]}"#).checks_node);
         let other = record(r#"{"Node": "n2"}"#);
         assert!(!other.checks_node && other.checks().eq([NODE_CHECK]));
         assert!(

@@ -77,7 +77,8 @@ fn duration(json: &Value, name: &str) -> Result<Option<Duration>> {
         Some(Value::String(text)) => parse_duration(text),
         Some(number) => number.as_u64().map(Duration::from_nanos),
     };
-    Ok(Some(parsed.ok_or_else(|| invalid_field(name))?).filter(|time| !time.is_zero()))
+    let invalid = || invalid_field(&format!("duration in {name}"));
+    Ok(Some(parsed.ok_or_else(invalid)?).filter(|time| !time.is_zero()))
 }
 
 pub fn list<'a>(json: &'a Value, name: &str) -> Result<&'a [Value]> {
@@ -163,7 +164,11 @@ pub fn node_info(json: &Value) -> Result<NodeInfo> {
 /// Parses a service whose name is in the field `name_field`.
 pub fn service(json: &Value, name_field: &str) -> Result<Service> {
     check_scope(json)?;
-    if set_field(json, "Kind").is_some() || set_field(json, "Connect").is_some() {
+    // An empty `SidecarService` asks for a sidecar with the defaults.
+    let sidecar = field(json, "Connect").and_then(|connect| field(connect, "SidecarService"));
+    if set_field(json, "Kind").or(set_field(json, "Connect")).is_some()
+        || sidecar.is_some_and(Value::is_object)
+    {
         return Err(Error::NotBuilt("the service mesh".into()));
     }
     if set_field(json, "SocketPath").is_some() || set_field(json, "Ports").is_some() {
@@ -192,6 +197,7 @@ pub fn service(json: &Value, name_field: &str) -> Result<Service> {
         meta: meta(json, "Meta")?,
         passing_weight: passing_weight.into(),
         warning_weight: warning_weight.into(),
+        locality: labels(json, "Locality")?,
         enable_tag_override: flag(json, "EnableTagOverride")?,
         name,
         address,
@@ -371,6 +377,7 @@ mod tests {
             ("Weights", json!({"Warning": 1}), 400),
             ("Kind", json!("connect-proxy"), 501),
             ("Connect", json!({"Native": true}), 501),
+            ("Connect", json!({"SidecarService": {}}), 501),
             ("Check", json!({"Args": ["true"], "Interval": "1s"}), 501),
             ("Check", json!({"HTTP": "http://a"}), 400),
             ("Check", json!({"HTTP": "file:///a", "Interval": "1s"}), 400),

@@ -205,8 +205,9 @@ impl Test {
         }
         match json.get(name) {
             Some(inner) => {
-                let is_map =
-                    ["Meta", "Addresses", "Definition"].iter().any(|end| name.ends_with(end));
+                let is_map = ["Meta", "Addresses", "Definition", "Locality"]
+                    .iter()
+                    .any(|end| name.ends_with(end));
                 self.holds_at(inner, rest, is_map)
             }
             None if is_map => Ok(self.holds(&Value::Null)),

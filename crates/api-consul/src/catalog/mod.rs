@@ -86,6 +86,8 @@ pub struct Service {
     pub passing_weight: u32,
     pub warning_weight: u32,
     pub enable_tag_override: bool,
+    /// Consul's `Locality`, which is only stored.
+    pub locality: Labels,
     #[serde(skip)]
     pub indexes: Indexes,
 }

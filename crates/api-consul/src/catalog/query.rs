@@ -2,7 +2,7 @@
 
 use super::change::unknown_service;
 use super::filter::Filter;
-use super::{Catalog, Check, NODE_CHECK, Node, SERVER_SERVICE, Service, Status};
+use super::{Catalog, Check, Labels, NODE_CHECK, Node, SERVER_SERVICE, Service, Status};
 use crate::error::{Error, Result};
 use http::StatusCode;
 use serde_json::{Map, Value, json};
@@ -106,12 +106,16 @@ fn weights(service: &Service) -> Value {
     json!({"Passing": service.passing_weight, "Warning": service.warning_weight})
 }
 
+fn locality(service: &Service) -> Option<&Labels> {
+    Some(&service.locality).filter(|locality| !locality.is_empty())
+}
+
 fn agent_service_json(service: &Service) -> Value {
     json!({
         "Kind": "", "ID": service.id, "Service": service.name, "Tags": service.tags,
         "Address": service.address, "Port": service.port, "Meta": service.meta,
         "TaggedAddresses": tagged_addresses(service), "Weights": weights(service),
-        "EnableTagOverride": service.enable_tag_override,
+        "EnableTagOverride": service.enable_tag_override, "Locality": locality(service),
     })
 }
 
@@ -285,6 +289,7 @@ impl<'a> Scan<'a> {
             "ServiceAddress": service.address, "ServicePort": service.port,
             "ServiceTaggedAddresses": tagged_addresses(service), "ServiceMeta": service.meta,
             "ServiceWeights": weights(service), "ServiceEnableTagOverride": service.enable_tag_override,
+            "ServiceLocality": locality(service),
             "CreateIndex": service.indexes.create, "ModifyIndex": service.indexes.modify,
         })
     }

@@ -6,7 +6,7 @@ use super::definition::{self, check_scope, checks_in, flag, set_field, truncate_
 use super::query::{AgentView, Query, View};
 use crate::error::{Error, Result};
 use crate::limits::NODE_NAME_BYTES_MAX;
-use crate::request::{DATACENTER, Params, parse_json, text_field};
+use crate::request::{Params, check_datacenter, parse_json, text_field};
 use serde_json::Value;
 
 /// A write whose body has not been read yet.
@@ -148,9 +148,7 @@ impl Write {
 
 fn node_name(json: &Value) -> Result<String> {
     check_scope(json)?;
-    if !["", DATACENTER].contains(&text_field(json, "Datacenter")?) {
-        return Err(Error::NotBuilt(format!("datacenters other than {DATACENTER}")));
-    }
+    check_datacenter(text_field(json, "Datacenter")?)?;
     match text_field(json, "Node")? {
         "" => Err(Error::BadRequest("Must provide node".into())),
         name if name.len() > NODE_NAME_BYTES_MAX => {

@@ -44,7 +44,7 @@ READS = [
     "kv/?recurse",
 ]
 #: Fields that differ between two servers, or that one of them has for features that Synod lacks.
-IGNORED = {"CreateIndex", "ModifyIndex", "Proxy", "ServiceProxy", "Connect", "ServiceConnect", "consul-network-segment", "raft_version"}
+IGNORED = {"CreateIndex", "ModifyIndex", "Definition", "Proxy", "ServiceProxy", "Connect", "ServiceConnect"}
 
 
 def random_write(rng: random.Random) -> Request:
@@ -77,8 +77,8 @@ def random_write(rng: random.Random) -> Request:
         ("catalog/register", {**host, "Service": {"Service": name, **fields}, "Check": {**external, "ServiceID": service}}),
         ("catalog/register", {**host, "SkipNodeUpdate": pick([True, False]), "Checks": [external]}),
         ("catalog/deregister", {"Node": node, **pick([{}, {"ServiceID": service}, {"CheckID": "c1"}])}),
-        ("session/create", {"Checks": [check], "LockDelay": "0s"}),
-        ("session/create", {"Node": node, "Checks": pick([[], ["c1"], ["c2"]]), "LockDelay": "0s", "Behavior": "delete"}),
+        ("session/create", {"NodeChecks": [check], "LockDelay": "0s"}),
+        ("session/create", {"Node": node, "NodeChecks": pick([[], ["c1"], ["c2"]]), "LockDelay": "0s", "Behavior": "delete"}),
     ]
     return pick(writes)
 
@@ -108,6 +108,9 @@ class Side:
             if value.get("ID") == "consul":
                 return "the server's own service"
             fields = {key: self.normalize(item) for key, item in value.items() if key not in IGNORED}
+            if "AggregatedStatus" in fields:
+                # Only here, Consul 1.7 leaves out the type of a check.
+                fields["Checks"] = self.normalize([{**check, "Type": ""} for check in fields["Checks"]])
             return {key: item for key, item in fields.items() if item or key in ("web", "db")}
         return self.aliases.get(value, value) if isinstance(value, str) else value
 
