@@ -145,6 +145,7 @@ for (const [kind, selector] of Object.entries({ click: "button[data-param]", cha
 addEventListener("hashchange", open_page);
 // A stream of responses must not keep postponing the refresh.
 addEventListener("loaded", () => due > performance.now() + DEBOUNCE_MS && show_in(DEBOUNCE_MS));
+addEventListener("resize", () => show_in(DEBOUNCE_MS));
 document.addEventListener("visibilitychange", () => show_in(0));
 addEventListener("keydown", (event) => {
   const field = root.querySelector("input");

@@ -10,8 +10,9 @@ import { abbreviate, escape_bidi, format_time, link_to, make, quiet, size, style
  * @typedef {{metric: Record<string, string>, points: [number, number][], color?: number, stack?: string,
  *   filled?: boolean, negative?: boolean}} Line
  * @typedef {{at_ms: number, label: string, words: string}} Mark an event, drawn as a vertical line
- * `base`: 1024 for bytes. `min`, `max`: fixed ends of the axis. `limits`: horizontal lines.
- * @typedef {{base?: number, min?: number, max?: number, limits?: {from: number, color: string}[], marks?: Mark[]}} PlotOptions
+ * `base`: 1024 for bytes. `min`, `max`: fixed ends of the axis. `flat_max`: its end if all values are 0.
+ * `limits`: horizontal lines.
+ * @typedef {{base?: number, min?: number, max?: number, flat_max?: number, limits?: {from: number, color: string}[], marks?: Mark[]}} PlotOptions
  * @typedef {{lines: Line[], from: number, to: number, step: number}} Series times are seconds since 1970
  * @typedef {{from_ms: number, until_ms: number, kind: string, words: string, href?: string}} Span
  */
@@ -162,13 +163,15 @@ function draw_marks(marks, from, to) {
  * @param {(metric: Record<string, string>) => string} name_of
  * @param {PlotOptions} options
  */
-export function plot({ lines, from, to, step }, unit, name_of, { base = unit === size ? 1024 : 1000, min, max, limits = [], marks = [] } = {}) {
+export function plot({ lines, from, to, step }, unit, name_of, { base = unit === size ? 1024 : 1000, min, max, flat_max = 2, limits = [], marks = [] } = {}) {
   const shown = lines.slice(0, LINES);
   const edges = stacked(shown);
   const values = edges.flatMap((points) => points.map((point) => point[2]));
   const is_share = shown.some(({ stack }) => stack === "percent");
-  const least = (is_share ? 0 : min) ?? 0 - round_up(-Math.min(0, ...values), base);
-  const fitted = round_up(Math.max(0, ...values), base) || (least < 0 ? 0 : 2);
+  const [depth, height] = [round_up(-Math.min(0, ...values), base), round_up(Math.max(0, ...values), base)];
+  // With values on both sides, the middle line is zero.
+  const least = (is_share ? 0 : min) ?? 0 - (depth && Math.max(depth, height));
+  const fitted = height ? Math.max(height, min === undefined ? depth : 0) : least < 0 ? 0 : flat_max;
   const most = [is_share ? 1 : max, fitted].find((end) => end !== undefined && end > least) ?? least + 1;
   const x = (/** @type {number} */ at) => (((at - from) / (to - from)) * WIDTH).toFixed(1);
   const y = (/** @type {number} */ value) => (1 + (1 - (value - least) / (most - least)) * (HEIGHT - 2)).toFixed(1);
@@ -265,7 +268,7 @@ export function charts(route, wanted, name_of = (metric) => Object.values(metric
     if (!value?.lines.length) return make("section", head, quiet(why ?? (value ? "No data." : "…")));
     value.lines.sort((a, b) => name_of(a.metric).localeCompare(name_of(b.metric)));
     const entries = value.lines.slice(0, LINES).map(({ metric, points }) => ({ name: name_of(metric), value: UNITS[unit](points.at(-1)?.[1] ?? 0) }));
-    return make("section", head, plot(value, UNITS[unit], name_of, { marks }), legend(entries, value.lines.length));
+    return make("section", head, plot(value, UNITS[unit], name_of, { marks, flat_max: unit === "part" ? 0.02 : 2 }), legend(entries, value.lines.length));
   };
   return make("div.charts", ...wanted.map(one));
 }

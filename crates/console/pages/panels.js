@@ -93,7 +93,7 @@ function time_series(panel, { results, from, to }) {
     const limits = (field.custom.thresholdsStyle?.mode ?? "off") === "off" ? [] : thresholds_of(field, highest);
     const format = formatter(own.some(({ stack }) => stack === "percent") ? "percentunit" : unit);
     const step = Math.max(...own.map((line) => line.step));
-    return plot({ lines: own, from, to, step }, (value) => format(value), name_of, { base: is_binary(unit) ? 1024 : 1000, min: field.min, max: field.max, limits });
+    return plot({ lines: own, from, to, step }, (value) => format(value), name_of, { base: is_binary(unit) ? 1024 : 1000, min: field.min, max: field.max, flat_max: unit === "percentunit" ? 0.02 : 2, limits });
   });
   const entries = lines.map(({ metric, field, points }) => ({ name: metric.name, value: display(field, points.at(-1)?.[1]) }));
   return [...graphs, legend(entries, all.length)];
@@ -159,7 +159,7 @@ function gauge(panel, data) {
     const steps = thresholds_of(field, highest).map(({ from, color }) => ({ color, from: percent_of(field, from, highest) }));
     const ring = steps.map(({ from, color }, i) => styled(arc("ring", 48, from, steps[i + 1]?.from), { "--c": color }));
     const shown = display(field, value);
-    const label = svg("text", { y: 7, "font-size": Math.min(19, 112 / shown.length) }, shown);
+    const label = svg("text", { y: 7, "font-size": Math.min(17, 92 / shown.length) }, shown);
     const dial = svg("svg", { viewBox: "-50 -50 100 77", role: "img", "aria-label": shown }, ...ring, arc("track", 40), arc("value", 40, 0, percent_of(field, value, highest)), label);
     return styled(make("div.gauge", dial, all.length > 1 ? make("span.quiet", name) : ""), { "--c": color_of(field, value, highest) });
   };

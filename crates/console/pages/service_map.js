@@ -16,6 +16,8 @@ import { UNITS, svg } from "./graph.js";
 /** The share of failed requests from which a call or a service is highlighted. */
 export const ERRORS_HIGH = 0.01;
 const [BOX_WIDTH, BOX_HEIGHT] = [164, 66];
+/** The room for a call that passes a layer, and for its label. */
+const LANE_SIZE = 46;
 const NAME_CHARS = 18;
 /** Below this window width, layers run from top to bottom. */
 const NARROW_PX = 960;
@@ -69,7 +71,7 @@ function layout(nodes, calls, box_size) {
     // Ordering by the mean position of the callers avoids most crossings.
     const pull = (/** @type {Slot} */ { from }) => from.reduce((sum, { across }) => sum + across, 0) / (from.length || 1);
     const row = slots.filter((slot) => slot.layer === layer).sort((a, b) => pull(a) - pull(b));
-    const size_of = (/** @type {Slot} */ { node }) => (node ? box_size : 24);
+    const size_of = (/** @type {Slot} */ { node }) => (node ? box_size : LANE_SIZE);
     const total = row.reduce((sum, slot) => sum + size_of(slot), 0);
     let edge = -total / 2;
     for (const slot of row) [slot.across, edge] = [edge + size_of(slot) / 2, edge + size_of(slot)];
@@ -117,9 +119,12 @@ export function service_map(nodes, calls) {
       const head = [point(end, (b ?? 0) - 4.5), point(end + direction * 7, b ?? 0), point(end, (b ?? 0) + 4.5)].join(" ");
       return { curve, head, label_at: point(middle, ((a ?? 0) + (b ?? 0)) / 2) };
     });
-    const kind = `call ${!rate ? "declared" : errors >= ERRORS_HIGH ? "bad" : ""}`;
+    // These requests may as well come from the known callers, on connections that were not identified.
+    const is_doubtful = !caller && calls.some((other) => other.caller && other.rate && other.service === service);
+    const kind = `call ${!rate ? "declared" : errors >= ERRORS_HIGH ? "bad" : ""} ${is_doubtful ? "faint" : ""}`;
     const line = svg("path", { d: segments.map(({ curve }) => curve).join(""), "stroke-width": (1.2 + 1.8 * Math.sqrt(rate / busiest)).toFixed(1) });
-    const [x = 0, y = 0] = segments[0]?.label_at ?? [];
+    const lane = path.length > 2 && path[1];
+    const [x = 0, y = 0] = lane ? point(centre(lane), lane.across) : (segments[0]?.label_at ?? []);
     const words = !rate ? "" : `${UNITS.count(+rate.toFixed(1))}/s${errors >= ERRORS_HIGH ? ` ✕ ${Math.round(100 * errors)} %` : ""}`;
     const arrow = svg("g", { class: kind, "data-call": `${caller} ${service}` }, line, svg("polygon", { points: segments.at(-1)?.head ?? "" }));
     return { arrow, label: svg("text", { x, y: y + 4, class: kind }, words) };

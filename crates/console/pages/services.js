@@ -118,8 +118,8 @@ function banner(route) {
   const { value, why } = current_diagnosis();
   if (!value) return section("", quiet(why ?? "…"));
   const { sign, verdict, count, firing } = headline_of({ ...route, at: null }, value.summary, value.incidents);
-  const line = make("p", make("strong", sign, verdict), make("span.quiet", count && ` · ${count}`), " · ", link_to("now", "", "Cluster"));
-  return make(value.incidents.length ? "section.verdict.ill" : "section.verdict", make("div", line, firing));
+  const line = make("p", make("strong", sign, verdict), " ", link_to("now", "", count || "Cluster"));
+  return make(value.incidents.length ? "section.verdict.banner.ill" : "section.verdict.banner", make("div", line, firing));
 }
 
 /** @type {import("./base.js").Page} */

@@ -3,23 +3,33 @@
 As a program it is one service: `shop.py NAME RELEASE BALANCER FLAGS [CALLEE...]`. A file `FLAGS/NAME`
 makes the service NAME fail, as does the release `broken`. Task 0 of `shop` is slow."""
 
-import contextlib
 import http.client
 import http.server
 import os
+import queue
 import sys
 import threading
 import time
 from pathlib import Path
 
 
+#: Open connections to the balancer, which identifies a caller once per connection.
+idle: queue.SimpleQueue[http.client.HTTPConnection] = queue.SimpleQueue()
+
+
 def get(balancer: str, service: str) -> int:
-    with contextlib.closing(http.client.HTTPConnection(balancer, timeout=10)) as connection:
-        try:
-            connection.request("GET", f"/{service}/")
-            return connection.getresponse().status
-        except OSError:
-            return 503
+    try:
+        connection = idle.get_nowait()
+    except queue.Empty:
+        connection = http.client.HTTPConnection(balancer, timeout=10)
+    try:
+        connection.request("GET", f"/{service}/")
+        response = connection.getresponse()
+        response.read()
+    except (OSError, http.client.HTTPException):
+        return 503
+    idle.put(connection)
+    return response.status
 
 
 def deploy_arguments(name: str, count: int, *arguments: str) -> list[str]:
