@@ -23,6 +23,8 @@ import { expand_query, expand_text, with_time } from "./variables.js";
 const REFRESH_MS = 10_000;
 /** Maximum values in a stat, gauge or bar gauge. */
 const VALUES_MAX = 50;
+/** With more series, areas that are not stacked would hide each other. */
+const FILLED_MAX = 4;
 /** @type {Record<string, number>} */
 const UNIT_S = { s: 1, m: 60, h: 3600, d: 86_400 };
 
@@ -83,7 +85,7 @@ function time_series(panel, { results, from, to }) {
   const lines = all.slice(0, LINES).map(({ name, field, points, step }, color) => {
     const { transform, stacking, fillOpacity } = field.custom;
     const stack = ["normal", "percent"].includes(stacking?.mode) ? stacking.mode : undefined;
-    return { metric: { name }, field, points, step, color, stack, filled: fillOpacity > 0, negative: transform === "negative-Y" };
+    return { metric: { name }, field, points, step, color, stack, filled: fillOpacity > 0 && (Boolean(stack) || all.length <= FILLED_MAX), negative: transform === "negative-Y" };
   });
   const name_of = (/** @type {Record<string, string>} */ { name = "" }) => name;
   const graphs = [...new Set(lines.map(({ field }) => field.unit ?? ""))].map((unit) => {

@@ -69,8 +69,6 @@ assert "saved a note" in explain("db", "--note", NOTE)
 Path(flags, "db").touch()
 expect("web", f"earlier, with the note: {NOTE}")
 
-Path(flags, "db").unlink()
-expect("db", "No incident is known for db")
 synod(*deploy_arguments("db", 1, "broken", balancer, flags), check=False)
 wait_for(
     "a rollback with its verdict",

@@ -1,7 +1,7 @@
 """A small application for the console's tests, and its load.
 
 As a program it is one service: `shop.py NAME RELEASE BALANCER FLAGS [CALLEE...]`. A file `FLAGS/NAME`
-makes the service NAME fail, as does the release `broken`. Task 0 of `shop` is slow."""
+makes the service NAME fail, and the release `broken` cannot start. Task 0 of `shop` is slow."""
 
 import http.client
 import http.server
@@ -55,16 +55,18 @@ class Service(http.server.BaseHTTPRequestHandler):
         self.end_headers()
 
     def status(self) -> int:
-        name, release, balancer, flags, *callees = sys.argv[1:]
+        name, _, balancer, flags, *callees = sys.argv[1:]
         time.sleep(1.5 if (name, os.environ["SYNOD_TASK"]) == ("shop", "0") else 0.01)
         statuses = [get(balancer, callee) for callee in callees]
-        return 500 if release == "broken" or Path(flags, name).exists() else max([200, *statuses])
+        return 500 if Path(flags, name).exists() else max([200, *statuses])
 
     def log_message(self, *_: object) -> None:
         pass
 
 
 if __name__ == "__main__":
+    if sys.argv[2] == "broken":
+        sys.exit("this release is broken")
     print(f"{sys.argv[1]} {sys.argv[2]} is listening")
     address = ("127.0.0.1", int(os.environ["PORT"]))
     http.server.ThreadingHTTPServer(address, Service).serve_forever()
