@@ -45,8 +45,10 @@ cargo xtask <command>
   consul-api       run the tests of Consul's Go API package against Synod
   compare consul   measure Consul's API beside Consul; writes docs/internals/performance.md
   compare dashboards  measure dashboards' queries beside Prometheus; writes docs/internals/performance.md
+  compare containers  the latency of a call between two containers, beside HAProxy (needs root)
   compare deploys  what clients notice of updates and faults, beside Docker Swarm; writes docs/internals/performance.md
   compare etcd     measure Synod and etcd in one run; writes docs/internals/performance.md
+  compare recording  measure what recording costs a balancer and a worker; writes docs/internals/performance.md
   compare idle     measure what an idle cluster, its monitoring and sessions cost; writes docs/internals/performance.md
   compare locks    measure Synod's locks and ZooKeeper's in one run; writes docs/internals/performance.md
   compare mapreduce [MIB-TO-SORT MIB-TO-COUNT]
@@ -58,6 +60,8 @@ cargo xtask <command>
   compare outages  measure what clients of the load balancer see when an instance fails; writes docs/internals/performance.md
   compare protocols  measure the three protocols in one run; writes docs/internals/protocols.md
   compare proxies  measure the load balancer beside HAProxy and nginx; writes docs/internals/performance.md
+  compare restic [--nodes N --keys N --objects N --mib N --seconds S]
+                   measure backups beside restic; without options, writes docs/internals/performance.md
   compare sizes [ROW...]  measure what ten times the size costs beside etcd; writes docs/internals/performance.md
   compare series   measure monitoring beside Prometheus and VictoriaMetrics; writes docs/internals/performance.md
   compare takeover  move a million keys from etcd and back, beside etcdutl; writes docs/internals/performance.md
@@ -88,8 +92,10 @@ fn main() -> ExitCode {
         ["consul-api"] => consul_api(&root()),
         ["compare", "consul", rest @ ..] => compare::consul(&root(), rest),
         ["compare", "dashboards"] => compare::dashboards(&root()),
+        ["compare", "containers"] => compare::containers(&root()),
         ["compare", "deploys"] => compare::deploys(&root()),
         ["compare", "etcd", rest @ ..] => compare::etcd(&root(), rest),
+        ["compare", "recording", rest @ ..] => compare::recording(&root(), rest),
         ["compare", "idle"] => compare::idle(&root()),
         ["compare", "locks", rest @ ..] => compare::locks(&root(), rest),
         ["compare", "words", rest @ ..] => compare::word_count(&root(), rest),
@@ -99,6 +105,7 @@ fn main() -> ExitCode {
         ["compare", "objects"] => compare::objects(&root()),
         ["compare", "outages"] => compare::outages(&root()),
         ["compare", "proxies"] => compare::proxies(&root()),
+        ["compare", "restic", rest @ ..] => compare::restic(&root(), rest),
         ["compare", "series"] => compare::series(&root()),
         ["compare", "sizes", rows @ ..] => compare::sizes(&root(), rows),
         ["compare", "takeover"] => compare::takeover(&root()),

@@ -43,6 +43,14 @@ const CONSUL_MODULES: [(&str, &str); 2] = [("api", "v1.32.1"), ("sdk", "v0.16.2"
 /// Patroni with its Consul client, in its own virtual environment.
 const PATRONI_CONSUL: [&str; 3] =
     ["patroni[consul]==4.1.5", "py-consul==1.8.0", "psycopg2-binary==2.9.13"];
+/// The shop application of the cluster tests, in its own virtual environment.
+const SHOP: [&str; 5] = [
+    "Django==5.2.20",
+    "gunicorn==27.0.1",
+    "celery==5.7.0",
+    "redis==8.2.1",
+    "psycopg[binary]==3.3.11",
+];
 /// Spark, in its own virtual environment. It needs Java 17.
 const SPARK: &str = "pyspark==4.3.0";
 /// Hadoop Streaming and the local runner.
@@ -59,8 +67,17 @@ const DEBIAN: [(&str, &str); 5] = [
     ("prometheus-alertmanager", "0.25."),
     ("user-mode-linux", "6.1"),
 ];
-/// Docker, its runtimes, and BusyBox for images.
-const DOCKER: [(&str, &str); 4] = [
+/// The judge of Compose files, from conda-forge.
+const DOCKER_COMPOSE: &str = "docker-compose=5.5.1";
+/// The Go module of the OCI distribution specification's conformance suite.
+const OCI_CONFORMANCE: &str =
+    "github.com/opencontainers/distribution-spec/conformance@v0.0.0-20260831232431-97274622c111";
+/// Docker, its runtimes and registry, BusyBox for images, and Let's Encrypt's test server.
+const DOCKER: [(&str, &str); 8] = [
+    ("crun", "1.8."),
+    ("libyajl2", "2.1."),
+    ("docker-registry", "2.8."),
+    ("pebble", "2.4."),
     ("docker.io", "20.10."),
     ("containerd", "1.6."),
     ("runc", "1.1."),
@@ -81,6 +98,13 @@ const KAZOO: [&str; 6] = [
     "pytest-timeout==2.4.0",
     "pyOpenSSL==25.3.0",
     "pyjks==20.0.0",
+];
+/// OpenTelemetry's Python SDK, in its own virtual environment.
+const OPENTELEMETRY: [&str; 4] = [
+    "opentelemetry-sdk==1.45.1",
+    "opentelemetry-exporter-otlp-proto-http==1.45.1",
+    "opentelemetry-instrumentation-urllib==0.66b1",
+    "opentelemetry-instrumentation-wsgi==0.66b1",
 ];
 /// The last Kafka release that uses ZooKeeper, and its tools, from Maven.
 const KAFKA: [&str; 2] =
@@ -171,6 +195,8 @@ pub fn fetch(root: &Path) -> Result<PathBuf, String> {
     python(&dir, "s3tests", &S3_TESTS)?;
     python(&dir, "patroni", &PATRONI)?;
     python(&dir, "kazoo", &KAZOO)?;
+    python(&dir, "shop", &SHOP)?;
+    python(&dir, "otel", &OPENTELEMETRY)?;
     maven(&dir, "kafka", &KAFKA)?;
     maven(&dir, "hbase", &HBASE)?;
     maven(&dir, "solr", &SOLR)?;
@@ -245,6 +271,14 @@ fn conda(dir: &Path, name: &str, packages: &[&str]) -> Result<(), String> {
     std::fs::write(&stamp, wanted).map_err(|e| format!("cannot write {}: {e}", stamp.display()))
 }
 
+/// Fetches restic if it is missing, and returns its path.
+pub fn restic(root: &Path) -> Result<PathBuf, String> {
+    let dir = dir(root);
+    std::fs::create_dir_all(&dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
+    debian(&dir, "restic", "0.14.")?;
+    Ok(dir.join("deb/restic/usr/bin/restic"))
+}
+
 /// Fetches the reference ZooKeeper if it is missing, and returns its classpath.
 pub fn reference_zookeeper(root: &Path) -> Result<String, String> {
     maven(&dir(root), "zookeeper", &REFERENCE_ZOOKEEPER)?;
@@ -255,7 +289,19 @@ pub fn reference_zookeeper(root: &Path) -> Result<String, String> {
 pub fn docker(root: &Path) -> Result<(), String> {
     let dir = dir(root);
     std::fs::create_dir_all(&dir).map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
-    DOCKER.iter().chain(&REDIS).try_for_each(|(name, version)| debian(&dir, name, version))
+    DOCKER.iter().chain(&REDIS).try_for_each(|(name, version)| debian(&dir, name, version))?;
+    // Without micromamba or Go, the tests that need these are skipped.
+    let has = |program: &str| Command::new(program).arg("--help").output().is_ok();
+    if has("micromamba") {
+        conda(&dir, "compose-env", &[DOCKER_COMPOSE])?;
+    }
+    let programs = dir.join("go");
+    if has("go") && !programs.join("conformance").exists() {
+        eprintln!("building in target/peers/go: {OCI_CONFORMANCE}");
+        let set = [("GOBIN", &*programs.to_string_lossy()), ("CGO_ENABLED", "0")];
+        crate::run_with(root, "go", &["install", OCI_CONFORMANCE], &set)?;
+    }
+    Ok(())
 }
 
 /// Downloads the jars of these packages and their dependencies into `NAME/lib`.

@@ -151,6 +151,7 @@ impl JobClient {
         let mut pinned = Ok(());
         if let Some(job) = change.job_mut() {
             job.validate().map_err(JobError::Invalid)?;
+            *job = job.clone().with_zone_rules().map_err(JobError::Invalid)?;
             // A user who may not read the registry leaves this to the node.
             pinned = pin_image(&self.client, job.clone(), None).await.map(|found| *job = found);
         }
@@ -173,7 +174,7 @@ impl JobClient {
         Err(JobError::Contended(change.name().to_owned()))
     }
 
-    /// Submits a job, replacing a finished job of the same name.
+    /// Submits a job, replacing a finished or a scheduled job of the same name.
     pub async fn submit(&self, job: &Job) -> Result<(), JobError> {
         self.change(JobChange::Submit { job: Box::new(job.clone()), anyway: true }).await.map(drop)
     }
@@ -292,6 +293,20 @@ impl JobClient {
     ) -> Result<(), JobError> {
         let (volume, instance) = key.clone();
         self.change(JobChange::RemoveVolume { volume, instance, created, forget }).await.map(drop)
+    }
+
+    /// Lets a volume's node create its directory anew if it is missing. It deletes nothing.
+    pub async fn recreate_volume(
+        &self,
+        (name, number): &VolumeKey,
+        stored: &Stored<crate::VolumeRecord>,
+    ) -> Result<(), JobError> {
+        let key = keys::volume(name, *number);
+        let record = crate::VolumeRecord { initialized: false, ..stored.record.clone() };
+        let unchanged = synod_client::Condition::Modified(key.clone(), stored.modified);
+        let put = Change::Put(key, encode(&record), 0);
+        let written = self.client.write_if(vec![unchanged], vec![put], None).await?;
+        written.map(drop).ok_or_else(|| JobError::Contended(name.clone()))
     }
 
     /// Writes a cluster-wide scheduling setting.

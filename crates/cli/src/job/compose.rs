@@ -1,7 +1,11 @@
 //! `synod deploy compose.yaml`: runs the services of a Compose file.
 
+mod build;
 mod images;
+mod load;
+mod logins;
 mod options;
+mod release;
 
 pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};
 
@@ -12,10 +16,9 @@ use crate::Outcome;
 use crate::client::ConnectArgs;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::io::{ErrorKind, Read};
 use std::path::Path;
 use std::time::Duration;
-use synod_compose::{Action, FILE_BYTES_MAX, Finding, Findings, Input, Project, Step, Variables};
+use synod_compose::{Action, Finding, Findings, Project, Step};
 use synod_jobs::{Job, JobClient, JobSnapshot, TaskState, now_ms};
 use synod_supervisor::{line, note, printable};
 
@@ -29,7 +32,10 @@ pub(super) async fn run(
     connect: &ConnectArgs,
     anyway: bool,
 ) -> Outcome {
-    let mut project = load(file, args)?;
+    let mut project = load::load(file, args)?;
+    if args.print_config {
+        return print_config(&project);
+    }
     // Stopping needs only the application's name.
     let can_stop = args.down && !project.name.is_empty();
     if !project.findings.refused.is_empty() && !can_stop {
@@ -41,6 +47,8 @@ pub(super) async fn run(
     if args.down {
         return down(connect, &jobs, &project, &view, args.dry_run).await;
     }
+    let client = jobs.client();
+    let pending = release::Pending::find(connect, &client, &view, &mut project).await?;
     let conflicts = synod_compose::plan(&project, &view, now_ms()).err();
     project.findings.refused.extend(conflicts.unwrap_or_default());
     if !anyway {
@@ -53,7 +61,7 @@ pub(super) async fn run(
         note(describe(&project.findings).trim_start());
     }
     let reported = project.findings.ignored.len();
-    let missing = images::pin(connect, &jobs, &view, &mut project, args.dry_run).await?;
+    let missing = images::pin(connect, &jobs, &view, &mut project, args).await?;
     if !project.findings.refused.is_empty() {
         return Err(refusal(connect, &project));
     }
@@ -64,8 +72,7 @@ pub(super) async fn run(
 
     // Finding the images may have taken a while.
     let view = with_timeout(connect, jobs.view()).await?;
-    let steps = synod_compose::plan(&project, &view, now_ms())
-        .map_err(|conflicts| format!("nothing was deployed{}", list("refused", &conflicts)))?;
+    let steps = plan(&project, &view)?;
     let orphans = synod_compose::orphans(&project, &view);
     print_plan(connect, args, &project, &steps, &orphans, &missing.names);
     if let Some(advice) = missing.advice {
@@ -77,6 +84,8 @@ pub(super) async fn run(
     if args.dry_run {
         return Ok(());
     }
+    pending.store(connect, &client, &mut project).await?;
+    let steps = plan(&project, &view)?;
     // Orphans go first, because a renamed service needs their ports.
     if args.remove_orphans {
         stop_all(connect, &jobs, &orphans).await?;
@@ -88,62 +97,37 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Reads a text file. Returns `None` if it does not exist.
-fn read_text(path: &Path) -> Outcome<Option<String>> {
-    let file = match std::fs::File::open(path) {
-        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
-        file => file.map_err(|e| e.to_string())?,
-    };
-    let mut bytes = Vec::new();
-    file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(|e| e.to_string())?;
-    if bytes.len() > FILE_BYTES_MAX {
-        return Err(format!("the file is larger than {FILE_BYTES_MAX} bytes"));
-    }
-    String::from_utf8(bytes).map(Some).map_err(|_| "the file is not UTF-8".into())
+fn plan<'a>(project: &'a Project, view: &JobSnapshot) -> Outcome<Vec<Step<'a>>> {
+    synod_compose::plan(project, view, now_ms())
+        .map_err(|conflicts| format!("nothing was deployed{}", list("refused", &conflicts)))
 }
 
-fn load(file: &Path, args: &ComposeArgs) -> Outcome<Project> {
-    let read = |path: &Path| {
-        let text = read_text(path).and_then(|text| text.ok_or_else(|| "no such file".to_owned()));
-        text.map_err(|e| format!("{}: {e}", path.display()))
-    };
-    let text = read(file)?;
-    // The directory's name must not be `..`, and a link to the file must not change it.
-    let directory = file.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let directory = directory.unwrap_or(Path::new("."));
-    let named = match directory.file_name() {
-        Some(_) => directory.to_owned(),
-        None => directory.canonicalize().map_err(|e| format!("{}: {e}", directory.display()))?,
-    };
-    let mut env_paths = args.env_files.clone();
-    if env_paths.is_empty() {
-        env_paths.extend(Some(directory.join(".env")).filter(|path| path.is_file()));
+/// Prints the project as it was read. Of a secret it shows the file, but never the value.
+fn print_config(project: &Project) -> Outcome {
+    let mut config = findings_json(project);
+    config["services"] = json!({});
+    for service in &project.services {
+        config["services"][&service.name] = json!({
+            "job": service.job,
+            "stage": service.stage,
+            "build": service.build,
+            "uploads": service.uploads,
+            "hosts": service.routes,
+        });
     }
-    let mut env_files = Vec::new();
-    for path in &env_paths {
-        env_files.push((path.display().to_string(), read(path)?));
+    config["secrets"] = json!({});
+    for (name, source) in &project.secrets {
+        config["secrets"][name] = match source {
+            Some(synod_compose::Source::File(path)) => json!({ "file": path }),
+            other => json!({ "external": other.is_none() }),
+        };
     }
-    let environment: Variables = std::env::vars_os()
-        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
-        .collect();
-    let mut project = synod_compose::read(&Input {
-        file_name: &file.to_string_lossy(),
-        text: &text,
-        directory_name: &named.file_name().unwrap_or_default().to_string_lossy(),
-        project_name: args.project_name.as_deref(),
-        profiles: &args.profiles,
-        environment: &environment,
-        env_files: &env_files,
-        read_file: &|path: &str| read_text(&directory.join(path)),
-    });
-    for extension in ["override.yaml", "override.yml"] {
-        let path = file.with_extension(extension);
-        if path.exists() {
-            let message = "not read; to apply it, deploy what `docker compose config` prints";
-            project.findings.ignore(&path.to_string_lossy(), message);
-        }
+    println!("{config:#}");
+    if project.findings.refused.is_empty() {
+        Ok(())
+    } else {
+        Err("some settings are refused".into())
     }
-    Ok(project)
 }
 
 fn refuse_unplaceable(project: &mut Project, view: &JobSnapshot) {

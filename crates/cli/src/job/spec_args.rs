@@ -1,6 +1,7 @@
 //! Builds a job from command-line arguments.
 
 use super::lifecycle_args::ProcessArgs;
+use super::schedule::ScheduleArgs;
 use super::{deploy, jobspec};
 use crate::Outcome;
 use clap::Args;
@@ -41,6 +42,8 @@ pub(super) struct JobSpecArgs {
     resources: ResourceArgs,
     #[command(flatten)]
     process: ProcessArgs,
+    #[command(flatten)]
+    schedule: ScheduleArgs,
     /// Number of tasks [default: 1]
     #[arg(long, value_name = "TASKS", conflicts_with = "file")]
     count: Option<u32>,
@@ -299,7 +302,13 @@ impl JobSpecArgs {
         let is_unnamed = self.name.is_none();
         let mut job = match &self.file {
             Some(path) => {
-                let file = jobspec::read(path, false)?;
+                let mut groups = jobspec::read(path, false)?;
+                let Some(file) = groups.pop().filter(|_| groups.is_empty()) else {
+                    return Err(format!(
+                        "in {}: only `synod deploy` runs a file with several groups",
+                        path.display()
+                    ));
+                };
                 if let Some(host) = file.hosts.first() {
                     return Err(format!(
                         "in {file}: host = {host:?} needs `synod deploy {file}`",
@@ -318,7 +327,7 @@ impl JobSpecArgs {
             job.isolate_in_application();
         }
         job.validate()?;
-        Ok(job)
+        job.with_zone_rules()
     }
 
     fn apply_flags(self, base: Job) -> Job {
@@ -334,6 +343,7 @@ impl JobSpecArgs {
                 format!("{program}-{:05x}", RandomState::new().hash_one(program) & 0xf_ffff)
             }),
             count: self.count.unwrap_or(requested.count),
+            schedule: self.schedule.into_schedule(),
             gang: self.together,
             run_s: self.run_time,
             reruns: self.reruns.unwrap_or(requested.reruns),
@@ -362,11 +372,7 @@ fn one_off_job(service: &Job) -> Job {
     let (env, env_from) = (service.env.clone(), service.env_from.clone());
     let (image, constraints) = (service.image.clone(), service.constraints.clone());
     let user = service.user.clone();
-    // It can call the application's services, but answers to no name.
-    let isolation = service.isolation.as_ref().map(|isolation| synod_jobs::Isolation {
-        application: isolation.application.clone(),
-        ..synod_jobs::Isolation::default()
-    });
+    let isolation = service.isolation.as_ref().map(synod_jobs::Isolation::for_one_off);
     Job {
         application: service.application.clone(),
         cores_milli,

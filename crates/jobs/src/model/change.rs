@@ -10,7 +10,7 @@ use synod_client::{Change, Condition};
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum JobChange {
-    /// Submits a job, replacing a finished job of the same name.
+    /// Submits a job, replacing a finished or a scheduled job of the same name.
     Submit {
         /// The spec.
         job: Box<Job>,
@@ -175,7 +175,8 @@ impl JobSnapshot {
 
     fn submission(&self, job: &Job, now_ms: u64) -> Result<JobWrite, JobError> {
         let previous = self.jobs.get(&job.name);
-        if let Some(stored) = previous.filter(|stored| !self.has_ended(&stored.record)) {
+        let active = previous.filter(|stored| !self.has_ended(&stored.record));
+        if let Some(stored) = active.filter(|stored| !stored.record.is_replaceable_by(job)) {
             let name = job.name.clone();
             return Err(if stored.record.stopped {
                 JobError::Stopping(name)

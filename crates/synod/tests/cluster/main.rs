@@ -1,6 +1,7 @@
 //! Clusters of real processes, real clients and faults: `cargo xtask test --cluster`.
 
 mod alerts;
+mod applications;
 mod backup;
 mod catch_up;
 mod cells;
@@ -33,6 +34,7 @@ mod http_api;
 mod jobs;
 mod large_requests;
 mod late_responses;
+mod lifecycle;
 mod link_cuts;
 mod lock_holders;
 mod locks;
@@ -47,6 +49,7 @@ mod monitor_crashes;
 mod node_starts;
 mod objects;
 mod objects_faults;
+mod observability;
 mod partitions;
 mod prometheus;
 mod proxy;
@@ -58,6 +61,7 @@ mod secure;
 mod secure_bootstrap;
 mod service_series;
 mod services;
+mod shop;
 mod slow_requests;
 mod snapshots;
 mod stale_data_dir;
