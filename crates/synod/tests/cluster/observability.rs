@@ -37,7 +37,7 @@ fn callers_routes_metrics_and_log_templates_are_recorded_within_limits() {
 
 #[test]
 fn logs_are_searchable_and_outlive_their_machine() {
-    run_scenario("logs", None);
+    run_scenario("logs", Some(etcdctl()));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 """The scenarios of `observability.rs`: `scenarios.py NAME SYNOD ENDPOINTS PORTS DIR [PEER]`."""
 
+import gzip
 import json
 import os
 import pty
@@ -208,6 +209,14 @@ def series() -> None:
 
 def logs() -> None:
     start_worker("w1")
+    # The leader deletes the first of these segments, and merges the other two.
+    hour = int(time.time()) // 3600
+    for offset, hours_ago in enumerate((8 * 24, 2, 2)):
+        time_ms = (hour - hours_ago) * 3_600_000 + offset
+        line = {"time_ms": time_ms, "run": "past.0.1", "stream": "stdout", "offset": offset, "text": str(offset)}
+        segment = gzip.compress(json.dumps(line).encode() + b"\n")
+        wait_for("an upload", lambda segment=segment: fetch(f"http://{NODES[0]}/synod/job/archive?job=past", segment)[0] == 204)
+    assert fetch(f"http://{NODES[0]}/synod/job/archive?job=other", segment)[0] == 400
     gate = DIR / "gate"
     talk = f"echo one; echo two >&2; until [ -e {gate} ]; do sleep 0.1; done; echo three; sleep 600"
     deploy("talk", "--no-port", "--command", "sh", "-c", talk)
@@ -251,6 +260,13 @@ def logs() -> None:
     assert sorted(lines("talk", "--since", "1h")) == ["one", "three", "two"]
     assert lines("nightly") == ["a", "b"]
     assert lines("crash", "--first-failure") == ["no space"]
+
+    def segments() -> list[str]:
+        keys = [PEER, "--endpoints", NODES[0], "get", "synod/s3/object/synod-logs/past/", "--prefix", "--keys-only"]
+        return subprocess.run(keys, check=True, capture_output=True, text=True).stdout.split()
+
+    wait_for("one merged segment", segments, lambda keys: len(keys) == 1)
+    assert lines("past") == ["0| 1", "0| 2"], "the archive outlives its job"
 
 
 def shell() -> None:
@@ -309,6 +325,21 @@ def shell() -> None:
     assert re.search(r'event="?exec"? .*user="?writer.*echo', audit), audit[-3000:]
     assert "exec_started" in (DIR / "w2.out").read_text()
 
+    # A team reaches neither another application's job, nor one that it could not deploy itself.
+    root, team = ["--user", "root:root"], ["--user", "team:team"]
+    etcdctl(*root, "user", "add", "team:team")
+    etcdctl(*root, "role", "add", "team")
+    etcdctl(*root, "user", "grant-role", "team", "team")
+    synod("role", "grant-application", "team", "shop", *root)
+    deploy("shop-own", "--application", "shop", "--no-port", *root, "--command", "sleep", "600")
+    for job in ("safe", "shop-own"):
+        assert run("job", "exec", job, *team, "--", "true").returncode != 0, job
+    as_team = {"Authorization": "Basic dGVhbTp0ZWFt"}
+    statuses = [fetch(f"http://{NODES[0]}/synod/job/archive?job={job}", **as_team)[0] for job in ("safe", "shop-own")]
+    assert statuses == [403, 200], statuses
+    synod("role", "grant-application", "team", "shop", "--unconfined", *root)
+    wait_for("the team's command", lambda: run("job", "exec", "shop-own", *team, "--", "true").returncode == 0)
+
     # A ticket starts one command once, and a ticket for output starts none.
     [name] = (path.name for path in (DIR / "w2/jobs").glob("safe.*"))
     request = json.dumps({"run": name, "command": ["true"]})
@@ -319,6 +350,7 @@ def shell() -> None:
     def use(request: str, ticket: bytes) -> int:
         return fetch(f"http://{worker}/synod/job/exec?" + urllib.parse.urlencode({"request": request, "ticket": ticket}), b"")[0]
 
+    assert fetch(f"http://{NODES[0]}/synod/job/exec-ticket", request.encode(), **as_team)[0] == 403
     attempts = [(request, b""), (request, for_output), (request.replace("true", "id"), ticket), (request, ticket), (request, ticket)]
     assert (statuses := [use(*attempt) for attempt in attempts]) == [401, 401, 401, 200, 401], statuses
 
