@@ -176,6 +176,7 @@ pub fn analyze_with(
     warnings.extend(services::warnings(services));
     warnings.extend(jobs::warnings(&nodes));
     warnings.extend(crate::proxies::warnings(&nodes));
+    warnings.extend(crate::certificates::warnings(&nodes));
     warnings.extend(suffering::warning(found));
     let (unusual, alerts) = (found.unusual.clone(), found.alerts.clone());
     let verdicts = found.verdicts.clone();
@@ -252,6 +253,7 @@ fn warnings(nodes: &[Node]) -> Vec<Warning> {
         }
     }
     all.extend(crate::sealing::warnings(nodes));
+    all.extend(crate::backups::warnings(nodes));
     all
 }
 

@@ -8,8 +8,10 @@
 //! **Must not know**: sockets, clocks, and which fault a test injected.
 
 mod addresses;
+mod backups;
 mod cause;
 mod cells;
+mod certificates;
 mod client_errors;
 mod correlation;
 mod diagnosis;
@@ -34,7 +36,9 @@ mod timeline;
 mod workers;
 mod zookeeper;
 
+pub use backups::BackupProblem;
 pub use cause::{Cause, ReportedCause};
+pub use certificates::{CERTIFICATES, CertificateRecord};
 pub use diagnosis::{
     Certainty, Diagnosis, GRACEFUL_STOP, Incident, Warning, analyze, analyze_with,
 };

@@ -33,7 +33,7 @@ mod scheduler;
 mod time_zones;
 mod watch;
 
-pub use agent::container::pin_image;
+pub use agent::container::{image_volumes, pin_image};
 pub use agent::directory::RELAY_SECRET_PATH;
 pub use agent::machine_settings::MachineSettings;
 pub use agent::task_usage::{TaskResources, TaskSample, TaskUsage};
@@ -53,7 +53,7 @@ pub use model::drain::Drain;
 pub use model::dry_run::DryRun;
 pub use model::error::JobError;
 pub use model::event::{JobEvent, ScalingSignal};
-pub use model::isolation::{CommandCheck, Isolation, RELAY_PORT};
+pub use model::isolation::{CommandCheck, Isolation, NetworkMembership, RELAY_PORT};
 pub use model::lifecycle::{CheckSettings, StopSettings};
 pub use model::locality::{DataLocality, S3_URL_VARIABLE};
 pub use model::node_state::{NodeRecord, NodeState, NodeStatus, NodeUpkeep};
@@ -81,4 +81,4 @@ pub use synod_jobs_containers::PinnedImage;
 pub use synod_jobs_placement::{
     Gpu, GpuAllocation, GpuRequest, NAME_MAX, Preferences, QueueShare, Strategy,
 };
-pub use synod_oci::ImageReference;
+pub use synod_oci::{ImageReference, MountSource};

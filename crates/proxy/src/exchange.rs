@@ -34,6 +34,13 @@ pub(crate) async fn exchange(
     interim_to: Option<&Connection>,
 ) -> (Response, ResponseBody) {
     catalog.frontend.requests.inc();
+    if client.audience == Audience::Public
+        && client.scheme == "http"
+        && let Some((response, body)) = catalog.certificates.intercept(&request)
+    {
+        catalog.frontend.responses.add(response.status);
+        return (response, body);
+    }
     let grpc = headers::is_grpc(&request);
     let mut open = catalog.traces.begin(start_trace(catalog, &mut request));
     let trace = &mut open.trace;

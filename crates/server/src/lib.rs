@@ -62,6 +62,7 @@ pub const METRICS: [&[Family]; 10] = [
     service_ranking::METRICS,
     job_api::status::METRICS,
     object_store::METRICS,
+    backup::status::METRICS,
     synod_api_zookeeper::METRICS,
     synod_api_consul::METRICS,
 ];

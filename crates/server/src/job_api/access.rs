@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 use synod_http::{Caller, Rejection};
 use synod_jobs::{
-    DEFAULT_APPLICATION, ImageReference, Job, JobChange, JobError, JobSnapshot, Scope, Visibility,
-    is_named_after,
+    DEFAULT_APPLICATION, ImageReference, Job, JobChange, JobError, JobSnapshot, MountSource, Scope,
+    Visibility, is_named_after,
 };
 use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{
@@ -39,6 +39,11 @@ pub fn unconfined_key(application: &str) -> String {
 /// Returns the key that lets an application route the requests for a host.
 pub fn host_key(application: &str, host: &str) -> String {
     format!("{}host/{host}", application_prefix(application))
+}
+
+/// Returns the key that lets an application join a network that applications share.
+pub fn network_key(application: &str, network: &str) -> String {
+    format!("{}network/{network}", application_prefix(application))
 }
 
 /// Returns the prefix that stands for an image repository and those below it.
@@ -221,7 +226,30 @@ impl Rights<'_> {
                  for `synod role grant-application --unconfined`"
             ));
         }
+        let mut networks = job.isolation.iter().flat_map(|isolation| &isolation.networks);
+        if networks.any(|network| network.shared) && !self.has(&unconfined, KeyPermission::Write) {
+            return denied(format!(
+                "application {application:?} may not join the networks of other applications: ask \
+                 for `synod role grant-application --unconfined`"
+            ));
+        }
+        // On a shared network, a service can call other applications and answer to their names.
+        for network in job.isolation.iter().flat_map(|isolation| &isolation.networks) {
+            let key = single_key(network_key(application, &network.name));
+            if network.shared && !self.has(&key, KeyPermission::Write) {
+                return denied(format!(
+                    "the shared network {0:?} needs `synod role grant-application --network {0}`",
+                    network.name
+                ));
+            }
+        }
         Ok(())
+    }
+
+    /// Returns whether the caller may read the registry's bucket, and so every image.
+    pub fn reads_all_images(&self) -> bool {
+        let bucket = format!("synod/s3/{}/", synod_s3::IMAGES);
+        self.has(&prefix_range(bucket.as_bytes()), KeyPermission::Read)
     }
 
     /// Checks that the caller may read an image.
@@ -236,7 +264,8 @@ impl Rights<'_> {
 
     /// Checks that the caller may read what the worker reads for the job.
     fn check_inputs(&self, job: &Job) -> Result<(), JobError> {
-        for file in job.env_from.values() {
+        let mounted = job.isolation.iter().flat_map(|isolation| isolation.container.files());
+        for file in job.env_from.values().chain(mounted) {
             let path = file.parse::<FilePath>().ok();
             if !path.is_some_and(|path| self.has(&key_of_file(&path), KeyPermission::Read)) {
                 return denied(format!("no role of the user may read the file {file:?}"));
