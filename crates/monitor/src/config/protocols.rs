@@ -144,10 +144,10 @@ mod tests {
         }
         for (own, reason) in [
             ("{scrape_protocols: []}", "is empty"),
-            ("{scrape_protocols: [PrometheusText]}", "is none of PrometheusProto, "),
+            ("{scrape_protocols: [PrometheusText]}", "is not one of PrometheusProto, "),
             ("{scrape_protocols: [PrometheusProto, PrometheusProto]}", "is listed twice"),
             ("{metric_name_validation_scheme: utf}", "neither utf8 nor legacy"),
-            ("{metric_name_escaping_scheme: none}", "is none of allow-utf-8"),
+            ("{metric_name_escaping_scheme: none}", "is not one of allow-utf-8"),
             (
                 "{metric_name_validation_scheme: legacy, metric_name_escaping_scheme: allow-utf-8}",
                 "cannot be combined with",

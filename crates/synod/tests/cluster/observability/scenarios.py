@@ -195,7 +195,7 @@ def series() -> None:
     for _ in range(200):
         line = urllib.parse.quote(f"{random_word()} {random_word()}")
         assert fetch(f"http://{public}/{random_word()}?{line}", Host="shop.example")[0] == 200
-        assert fetch(f"http://{front}/{random_word()}/", Host=random_word())[0] == 404
+        assert fetch(f"http://{front}/{random_word()}/", Host=random_word())[0] == 503
     expect(f"sum({REQUESTS}{{service='web'}})", {"": total + 200})
     expect("sum(synod_service_log_lines_total)", {"": bought + 200})
     assert query(requests) == before
