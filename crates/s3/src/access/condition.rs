@@ -11,9 +11,10 @@ use std::cmp::Ordering;
 use std::net::IpAddr;
 
 /// The supported condition keys, in lowercase.
-const KEYS: [&str; 40] = [
+const KEYS: [&str; 41] = [
     "aws:currenttime",
     "aws:epochtime",
+    PRINCIPAL_ARN,
     "aws:principalisawsservice",
     "aws:principaltype",
     "aws:referer",
@@ -55,6 +56,9 @@ const KEYS: [&str; 40] = [
 ];
 /// Its value is `BUCKET/KEY`, decoded, without a leading slash and without a version.
 pub const COPY_SOURCE: &str = "s3:x-amz-copy-source";
+/// Its value is [`USER_ARN`] and the user's name. Synod has no accounts, so it ignores those in policies.
+pub const PRINCIPAL_ARN: &str = "aws:principalarn";
+pub const USER_ARN: &str = "arn:aws:iam:::user/";
 /// Prefixes that are followed by a case-sensitive tag name.
 pub const OBJECT_TAG: &str = "s3:existingobjecttag/";
 pub const REQUEST_TAG: &str = "s3:requestobjecttag/";
@@ -81,7 +85,11 @@ const AT_MOST: &[Ordering] = &[Ordering::Less, Ordering::Equal];
 const AT_LEAST: &[Ordering] = &[Ordering::Greater, Ordering::Equal];
 
 /// Each operator's name, comparison and whether it is negated.
-const OPERATORS: [(&str, Comparison, bool); 22] = [
+const OPERATORS: [(&str, Comparison, bool); 26] = [
+    ("ArnEquals", Comparison::Pattern, false),
+    ("ArnNotEquals", Comparison::Pattern, true),
+    ("ArnLike", Comparison::Pattern, false),
+    ("ArnNotLike", Comparison::Pattern, true),
     ("StringEquals", Comparison::Text, false),
     ("StringNotEquals", Comparison::Text, true),
     ("StringEqualsIgnoreCase", Comparison::TextIgnoreCase, false),
@@ -153,6 +161,14 @@ fn scalar_text(value: &Value) -> Option<String> {
     }
 }
 
+fn without_account(arn: &str) -> S3Result<String> {
+    let user = arn.strip_prefix("arn:aws:iam::").and_then(|rest| rest.split_once(":user/"));
+    match user.filter(|(_, name)| !name.contains('/')) {
+        Some((_, name)) => Ok(format!("{USER_ARN}{name}")),
+        None => Err(S3Error::not_implemented(&format!("the principal {arn:?} in a Condition"))),
+    }
+}
+
 impl Condition {
     fn parse(operator: &str, key: &str, mut values: Vec<String>) -> S3Result<Condition> {
         let (set_operator, name) = match operator.split_once(':') {
@@ -176,6 +192,9 @@ impl Condition {
         let key = tag.map_or(lower, |tag| format!("{tag}{}", &key[tag.len()..]));
         if key == COPY_SOURCE {
             values.iter_mut().for_each(|value| *value = value.trim_start_matches('/').to_owned());
+        }
+        if key == PRINCIPAL_ARN && comparison != Comparison::Missing {
+            values = values.iter().map(|value| without_account(value)).collect::<S3Result<_>>()?;
         }
         for value in &values {
             if let Some(name) = unknown_variable(value) {
@@ -329,6 +348,7 @@ mod tests {
         let all: &[&str] = match key {
             "aws:sourceip" => &["10.1.2.3"],
             "aws:username" => &["ann"],
+            PRINCIPAL_ARN => &["arn:aws:iam:::user/ann"],
             "aws:securetransport" => &["false"],
             "s3:prefix" => &["home/ann/"],
             "s3:max-keys" => &["10"],
@@ -365,6 +385,8 @@ mod tests {
             ("IpAddress", "aws:SourceIp", json!("::/0"), false),
             ("Null", "s3:delimiter", json!("true"), true),
             ("Null", "s3:prefix", json!("true"), false),
+            ("ArnLike", "aws:PrincipalArn", json!("arn:aws:iam::*:user/a*"), true),
+            ("ArnNotEquals", "aws:PrincipalArn", json!("arn:aws:iam::1:user/ann"), false),
             ("ForAllValues:StringEquals", "s3:RequestObjectTagKeys", json!(["a"]), false),
             ("ForAnyValue:StringEquals", "s3:RequestObjectTagKeys", json!(["a"]), true),
             ("ForAllValues:StringEquals", "s3:delimiter", json!("/"), true),
@@ -381,6 +403,7 @@ mod tests {
     fn unsupported_or_malformed_conditions_are_rejected() {
         for (operator, key, value, code) in [
             ("ArnLike", "aws:SourceArn", json!("x"), "NotImplemented"),
+            ("ArnLike", "aws:PrincipalArn", json!("arn:aws:iam::1:role/a"), "NotImplemented"),
             ("StringEquals", "aws:SourceVpce", json!("x"), "NotImplemented"),
             ("StringEquals", "s3:ExistingObjectTag/", json!("x"), "NotImplemented"),
             ("StringEquals", "s3:prefix", json!("${aws:userid}"), "NotImplemented"),

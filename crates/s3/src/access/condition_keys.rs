@@ -1,6 +1,6 @@
 //! A request's values for policy condition keys.
 
-use super::condition::{COPY_SOURCE, OBJECT_TAG, REQUEST_TAG, REQUEST_TAG_KEYS};
+use super::condition::{COPY_SOURCE, OBJECT_TAG, PRINCIPAL_ARN, USER_ARN, REQUEST_TAG, REQUEST_TAG_KEYS};
 use crate::api::bucket_config::PropertyDocument;
 use crate::api::object_lock::{LEGAL_HOLD_HEADER, MODE_HEADER, RETAIN_UNTIL_HEADER};
 use crate::api::router::{S3Request, subresource_of};
@@ -48,6 +48,7 @@ impl ConditionKeys<'_> {
                 }
                 .into(),
             ),
+            PRINCIPAL_ARN => self.requester.name().map(|name| format!("{USER_ARN}{name}")),
             "s3:authtype" => signing.map(|signing| signing.auth_type.into()),
             "s3:signatureversion" => signing.map(|signing| signing.version.into()),
             "s3:signatureage" => {

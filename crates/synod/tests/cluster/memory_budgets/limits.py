@@ -128,7 +128,7 @@ def cells() -> None:
 
         backups = up_to(lambda _: held.enter_context(request(CLIENT, "GET", "/synod/backup")))
         check(
-            ("depth of a transaction in JSON", 41, 42, "recursion limit", nested),
+            ("depth of a transaction in JSON", 41, 42, "invalid JSON", nested),
             ("memory of a transaction over cells", 60, 180, MEMORY, across),
             ("backups", 4, 5, "4 backups are reading", backups),
             ("cells", 31, 32, "limit of 31 cells", create),
@@ -370,7 +370,7 @@ def balancer() -> None:
             """A query for all instances, which EDNS pads to this size."""
             query = (
                 struct.pack(">6H", 1, 0, 1, 0, 0, 1)
-                + b"\x04many\x07service\x06consul\0\0\x21\0\x01"
+                + b"\x04many\x07service\x05synod\0\0\x21\0\x01"
             )
             padding = size - len(query) - 15
             return (
