@@ -1,6 +1,8 @@
 //! A request's values for policy condition keys.
 
-use super::condition::{COPY_SOURCE, OBJECT_TAG, PRINCIPAL_ARN, USER_ARN, REQUEST_TAG, REQUEST_TAG_KEYS};
+use super::condition::{
+    COPY_SOURCE, OBJECT_TAG, PRINCIPAL_ARN, REQUEST_TAG, REQUEST_TAG_KEYS, USER_ARN,
+};
 use crate::api::bucket_config::PropertyDocument;
 use crate::api::object_lock::{LEGAL_HOLD_HEADER, MODE_HEADER, RETAIN_UNTIL_HEADER};
 use crate::api::router::{S3Request, subresource_of};
