@@ -56,6 +56,7 @@ struct Cli {
 }
 
 #[derive(Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "there is one value for each process")]
 enum Command {
     /// Run a small shop on a local cluster, break it, and watch Synod find the cause
     Demo(demo::DemoArgs),
