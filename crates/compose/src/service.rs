@@ -124,9 +124,7 @@ impl Service {
         match (is_one_off, self.restart.as_deref()) {
             (_, None) | (true, Some("no" | "false")) => {}
             (false, Some("always" | "unless-stopped")) => {}
-            (true, _) => {
-                findings.ignore(&path, "it runs once, because a service waits for its end")
-            }
+            (true, _) => findings.ignore(&path, "it runs to completion, and is not restarted"),
             (false, _) => findings.ignore(&path, "the service is restarted whenever it exits"),
         }
         // A published port may be a database's, whose connections never drain. Docker does not wait
@@ -321,8 +319,10 @@ fn deployment(service: &mut Section, job: &mut Job, findings: &mut Findings) {
         findings.refuse(&service.path_of("scale"), conflict(&deploy.path_of("replicas")));
     }
     job.count = replicas.or(scale).unwrap_or(1);
-    if deploy.parse("mode", findings, scalar).is_some_and(|mode| mode != "replicated") {
-        findings.refuse(&deploy.path_of("mode"), "only `replicated` is supported");
+    match deploy.parse("mode", findings, scalar).as_deref() {
+        None | Some("replicated") => {}
+        Some("global") => job.every_node = true,
+        Some(_) => findings.refuse(&deploy.path_of("mode"), "expected replicated or global"),
     }
 
     let mut update = deploy.section("update_config", findings);
