@@ -14,7 +14,12 @@ from ._errors import Refused
 Spec = dict[str, Any]
 
 #: What a new service gets, as with `synod deploy`.
-SERVICE: Spec = {"stays": True, "cores_milli": 100, "memory": 256 << 20, "ports": [{"name": "http"}]}
+SERVICE: Spec = {
+    "stays": True,
+    "cores_milli": 100,
+    "memory": 256 << 20,
+    "ports": [{"name": "http"}],
+}
 TARGET_REQUESTS = 20
 
 

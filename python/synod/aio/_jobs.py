@@ -72,7 +72,9 @@ class Job:
             )
         except _NeedsCommand:
             await asyncio.sleep(min(wait, 0.5) if seen else 0)
-            output = await run_synod(self._transport, ["job", "status"], "--output=json", self._name)
+            output = await run_synod(
+                self._transport, ["job", "status"], "--output=json", self._name
+            )
             return {"status": json.loads(output), "fingerprint": "unknown"}
 
     async def status(self) -> JobStatus:
@@ -189,7 +191,9 @@ class Jobs:
                 await _call(self._transport, "submit", writes=True, job=spec)
                 return self.get(spec["name"])
         words = [*flags(None, name=name), *_words(changes, options)]
-        output = await run_synod(self._transport, ["job", "run", "--detach", "--output=json"], *words)
+        output = await run_synod(
+            self._transport, ["job", "run", "--detach", "--output=json"], *words
+        )
         return self.get(json.loads(output)["job"])
 
     async def deploy(
@@ -234,7 +238,9 @@ class Jobs:
                     raise
             spec = changes.service(name, current)
             with contextlib.suppress(Busy):
-                done = await _call(self._transport, "deploy", writes=True, job=spec, revision=revision)
+                done = await _call(
+                    self._transport, "deploy", writes=True, job=spec, revision=revision
+                )
                 return int(done["version"])
         raise Busy(f"job {name!r} was changed concurrently; try again")
 
