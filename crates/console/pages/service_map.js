@@ -125,7 +125,7 @@ export function service_map(nodes, calls) {
     const line = svg("path", { d: segments.map(({ curve }) => curve).join(""), "stroke-width": (1.2 + 1.8 * Math.sqrt(rate / busiest)).toFixed(1) });
     const lane = path.length > 2 && path[1];
     const [x = 0, y = 0] = lane ? point(centre(lane), lane.across) : (segments[0]?.label_at ?? []);
-    const words = !rate ? "" : `${UNITS.count(+rate.toFixed(1))}/s${errors >= ERRORS_HIGH ? ` ✕ ${Math.round(100 * errors)} %` : ""}`;
+    const words = !rate ? "" : errors >= ERRORS_HIGH ? `${Math.round(100 * errors)} % fail` : `${UNITS.count(+rate.toFixed(1))}/s`;
     const arrow = svg("g", { class: kind, "data-call": `${caller} ${service}` }, line, svg("polygon", { points: segments.at(-1)?.head ?? "" }));
     return { arrow, label: svg("text", { x, y: y + 4, class: kind }, words) };
   });

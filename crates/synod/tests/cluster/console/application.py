@@ -1,9 +1,13 @@
 """Uses the console as the owner of an application would: `application.py BALANCER DIRECTORY`."""
 
 import json
+import secrets
 import sys
+import threading
+import time
+import urllib.request
 
-from browser import Browser, synod, wait_for
+from browser import NODE, Browser, synod, wait_for
 from shop import deploy_arguments, start_load
 
 balancer, flags = sys.argv[1:]
@@ -13,10 +17,32 @@ def deploy(name: str, count: int, release: str, *callees: str) -> None:
     synod(*deploy_arguments(name, count, release, balancer, flags, *callees))
 
 
+def send_traces() -> None:
+    """Reports calls between two programs that Synod does not run."""
+    while True:
+        trace, client, now = secrets.token_hex(16), secrets.token_hex(8), time.time_ns()
+        times = {"startTimeUnixNano": str(now - 20_000_000), "endTimeUnixNano": str(now)}
+        spans = {
+            "billing": {"kind": 3, "spanId": client},
+            "mailer": {"kind": 2, "spanId": secrets.token_hex(8), "parentSpanId": client},
+        }
+        resources = [
+            {
+                "resource": {"attributes": [{"key": "service.name", "value": {"stringValue": name}}]},
+                "scopeSpans": [{"spans": [{"traceId": trace, "name": "send", **times, **span}]}],
+            }
+            for name, span in spans.items()
+        ]
+        body = json.dumps({"resourceSpans": resources}).encode()
+        headers = {"Content-Type": "application/json"}
+        urllib.request.urlopen(urllib.request.Request(f"{NODE}/v1/traces", body, headers)).close()
+        time.sleep(1)
+
+
 def map_leads_to_the_service(page: Browser) -> None:
     page.open("")
     page.expect("nav [aria-current]", "Services")
-    for call in (" shop", "shop cart", "shop stock", "cart stock"):
+    for call in (" shop", "shop cart", "shop stock", "cart stock", "billing mailer"):
         page.expect(f'.service-map [data-call="{call}"]')
     page.expect('[data-service="shop"]', "3 of 3 healthy")
     page.check_layouts("services")
@@ -73,12 +99,13 @@ def query_is_saved_as_a_panel(page: Browser) -> None:
 
 def every_page_loads(page: Browser) -> None:
     links = page.run("[...document.querySelectorAll('nav a')].map((link) => link.hash)")
-    for link in [*links, "#jobs/shop", "#nodes/n0"]:
+    for link in [*links, "#jobs/shop", "#nodes/n0", "#services/mailer"]:
         page.open(link)
         page.expect("#page h1")
 
 
 wait_for("a node for jobs", lambda: synod("job", "nodes").strip())
+threading.Thread(target=send_traces, daemon=True).start()
 deploy("stock", 1, "1.0")
 deploy("cart", 1, "1.0", "stock")
 deploy("shop", 3, "1.0", "cart", "stock")
