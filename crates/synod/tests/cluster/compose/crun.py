@@ -18,6 +18,8 @@ def test() -> None:
     Path("bin/crun").write_text(f'#!/bin/sh\nLD_LIBRARY_PATH={libraries} exec {crun} "$@"\n')
     Path("bin/crun").chmod(0o755)
     os.environ["PATH"] = f"{Path('bin').resolve()}:{os.environ['PATH']}"
+    # crun does not work with both versions of cgroups, so this namespace shows only one.
+    run("umount", "--lazy", "/sys/fs/cgroup/unified", check=False)
     start_cluster(1, "--jobs")
     assert "crun version" in Path("n1.log").read_text()
     user, password = key_pair()
