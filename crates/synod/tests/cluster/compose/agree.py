@@ -22,7 +22,9 @@ def add_placeholders(project: Path, config: Json) -> None:
     declared = [*config.get("secrets", {}).values(), *config.get("configs", {}).values()]
     files = [Path(one["file"]) for one in declared if "file" in one]
     for service in config["services"].values():
-        for source in (Path(v["source"]) for v in service.get("volumes", []) if v["type"] == "bind"):
+        for source in (
+            Path(v["source"]) for v in service.get("volumes", []) if v["type"] == "bind"
+        ):
             if not source.exists():
                 files.append(source if source.suffix else source / "placeholder")
     for file in files:
@@ -124,7 +126,10 @@ def differences(project: Path) -> list[str]:
     own = read(project, "compose.yaml")
     if own["refused"]:
         return []
-    if (own["application"], sorted(own["services"])) != (docker["name"], sorted(docker["services"])):
+    if (own["application"], sorted(own["services"])) != (
+        docker["name"],
+        sorted(docker["services"]),
+    ):
         return [f"{own['application']} has the services {sorted(own['services'])}"]
     # Docker's normal form must also mean the same to Synod, which covers the remaining settings.
     (project / "normal.yaml").write_text(run(COMPOSE, "config", cwd=project))

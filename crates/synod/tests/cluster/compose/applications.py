@@ -43,7 +43,9 @@ def fill_registry() -> None:
         "auth": {"htpasswd": {"realm": "test", "path": "users"}},
     }
     Path("registry.yml").write_text(json.dumps(settings))
-    start("registry", packaged("docker-registry", "usr/bin/docker-registry"), "serve", "registry.yml")
+    start(
+        "registry", packaged("docker-registry", "usr/bin/docker-registry"), "serve", "registry.yml"
+    )
     login = ["login", "--username=ann", "--password-stdin", REGISTRY]
     wait_for("the registry", lambda: run("docker", *login, input="secret"))
 
@@ -53,7 +55,13 @@ def fill_registry() -> None:
     build_image(f"{REGISTRY}/redis:7", redis)
     build_image(f"{REGISTRY}/dns:1", {"bin/dns": packaged("pebble", "usr/bin/pebble-challtestsrv")})
     home = max(Path("/usr/lib/postgresql").iterdir())
-    names = ["bin/postgres", "bin/initdb", "bin/pg_isready", "lib/plpgsql.so", "lib/dict_snowball.so"]
+    names = [
+        "bin/postgres",
+        "bin/initdb",
+        "bin/pg_isready",
+        "lib/plpgsql.so",
+        "lib/dict_snowball.so",
+    ]
     files = [*(home / name for name in names), Path("/usr/share/postgresql") / home.name]
     lines = f"ENV PATH=/bin:{home}/bin PGDATA=/var/lib/postgresql/data\nSTOPSIGNAL SIGINT\n"
     postgres = {str(file): file for file in files} | {"entrypoint": HERE / "postgres.sh"}
@@ -93,7 +101,9 @@ def answers_under_docker() -> dict[str, object]:
 
 def deploy(name: str) -> str:
     """Deploys an application, and returns the services that change."""
-    output = synod("deploy", "compose.yaml", "--output=json", "--timeout=30", cwd=f"on-synod/{name}")
+    output = synod(
+        "deploy", "compose.yaml", "--output=json", "--timeout=30", cwd=f"on-synod/{name}"
+    )
     steps = json.loads(output.splitlines()[0])["services"]
     return " ".join(sorted(step["service"] for step in steps if step["action"] != "unchanged"))
 

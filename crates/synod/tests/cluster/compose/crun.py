@@ -23,7 +23,14 @@ def test() -> None:
     start_cluster(1, "--jobs")
     assert "crun version" in Path("n1.log").read_text()
     user, password = key_pair()
-    run("docker", "login", f"--username={user}", "--password-stdin", "127.0.0.1:9000", input=password)
+    run(
+        "docker",
+        "login",
+        f"--username={user}",
+        "--password-stdin",
+        "127.0.0.1:9000",
+        input=password,
+    )
     run("docker", "push", "127.0.0.1:9000/tools:1")
 
     job = ["job", "run", "--image=tools:1", "--memory=32MiB", "--command", "sh", "-c"]

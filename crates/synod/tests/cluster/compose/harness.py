@@ -34,7 +34,7 @@ def run(*command: str | Path, check: bool = True, **options: Any) -> str:
     """Returns a command's output. If it need not succeed, that includes its errors."""
     done = subprocess.run(command, capture_output=True, text=True, check=False, **options)
     assert done.returncode == 0 or not check, f"{command}: {done.stdout}{done.stderr}"
-    return done.stdout if check else done.stdout + done.stderr
+    return str(done.stdout if check else done.stdout + done.stderr)
 
 
 def synod(*args: str | Path, **options: Any) -> str:
@@ -99,7 +99,9 @@ class Machine:
         urls = [f"--listen-{api}-urls=http://{self.address}:{port}" for api, port in ports.items()]
         settings = [f"--name={self.name}", f"--initial-cluster={members}", "--listen-http-urls="]
         timing = ["--heartbeat-ms=100", "--election-ms=1000"]
-        self.node = start(self.name, *self.enter, SYNOD, "server", *urls, *settings, *timing, *options)
+        self.node = start(
+            self.name, *self.enter, SYNOD, "server", *urls, *settings, *timing, *options
+        )
         STOP_AT_EXIT.append(self.node)
 
     def lose(self) -> None:

@@ -53,7 +53,10 @@ def test() -> None:
         connection = http.client.HTTPConnection(address)
         connection.request("POST", "/cart?item=1", "x", {"Host": HOST})
         response = connection.getresponse()
-        assert (response.status, response.headers["Location"]) == (308, f"https://{HOST}/cart?item=1")
+        assert (response.status, response.headers["Location"]) == (
+            308,
+            f"https://{HOST}/cart?item=1",
+        )
     assert "PRIVATE KEY" in synod("file", "get", f".acme/certificate/{HOST}")
     for path in (path for path in Path("n1.synod").rglob("*") if path.is_file()):
         assert b"PRIVATE KEY" not in path.read_bytes(), path

@@ -60,7 +60,7 @@ def test() -> None:
     start("redis", "./redis-server", *SERVER)
     Path("haproxy.cfg").write_text(HAPROXY)
     start("haproxy", packaged("haproxy", "usr/sbin/haproxy"), "-f", "haproxy.cfg")
-    wait_for("HAProxy", lambda: run(client, "-p", "6380", "-n", "1", "-c", "1", "-t", "ping_mbulk"))
+    wait_for("Redis behind HAProxy", lambda: "PONG" in run(client.with_name("redis-cli"), "-p", "6380", "ping"))
 
     in_container = ["job", "run", "--like=latency-server", "--command", "redis-benchmark"]
     rounds = [

@@ -64,7 +64,9 @@ def test() -> None:
     os.environ["SYNOD_CLUSTER_FILE"] = str(Path("cluster.pem").resolve())
     os.environ["AWS_CA_BUNDLE"] = str(Path("ca.pem").resolve())
     wait_for("the cluster", lambda: synod("object", "key"))
-    for line in re.findall(r"^\d\. `synod ((?:role|user|certificate) .*)`$", PAGE.read_text(), re.M):
+    for line in re.findall(
+        r"^\d\. `synod ((?:role|user|certificate) .*)`$", PAGE.read_text(), re.M
+    ):
         synod(*shlex.split(line))
 
     pair = wait_for("a key pair", lambda: synod("object", "key", "worker", "--env-file"))

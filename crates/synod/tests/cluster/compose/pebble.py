@@ -21,7 +21,15 @@ def point(host: str, address: str) -> bool:
 
 def start_pebble(lifetime_s: int) -> ssl.SSLContext:
     """Starts the CA and its DNS server. Returns a context that trusts what it issues."""
-    key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", "pebble.key"]
+    key = [
+        "-newkey",
+        "ec",
+        "-pkeyopt",
+        "ec_paramgen_curve:P-256",
+        "-nodes",
+        "-keyout",
+        "pebble.key",
+    ]
     extensions = ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:false"]
     run("openssl", "req", "-x509", *key, "-subj", "/CN=pebble", *extensions, "-out", "pebble.pem")
     settings = {
@@ -40,5 +48,12 @@ def start_pebble(lifetime_s: int) -> ssl.SSLContext:
     # Every order needs a challenge.
     behaviour = {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_AUTHZREUSE": "0"}
     start("pebble", program, "-config=pebble.json", f"-dnsserver={dns}", env=os.environ | behaviour)
-    fetch = ["curl", "--silent", "--fail", "--cacert", "pebble.pem", "https://127.0.0.1:15000/roots/0"]
+    fetch = [
+        "curl",
+        "--silent",
+        "--fail",
+        "--cacert",
+        "pebble.pem",
+        "https://127.0.0.1:15000/roots/0",
+    ]
     return ssl.create_default_context(cadata=wait_for("pebble", lambda: run(*fetch)))
