@@ -139,12 +139,13 @@ fn parse_file(text: &str, is_service: bool) -> Outcome<Vec<(Job, ParseNotes)>> {
     let body: Body = hcl::parse(text).map_err(|e| {
         let hcl::Error::Parse(e) = e else { return "it cannot be read".to_owned() };
         let (line, column) = (e.location().line(), e.location().column());
-        let reason = match e.message().contains("nesting depth") {
-            true => "this is nested too deeply",
-            false => {
-                "this is not HCL: is a quote, a comma, an = or a } missing before it? A block in \
-                          another one needs a line of its own"
-            }
+        let reason = if e.message().contains("nesting depth") {
+            "this is nested too deeply"
+        } else if text.lines().nth(line - 1).is_some_and(|text| text.contains('\u{a0}')) {
+            "this line contains a no-break space, often copied from a web page: use a plain space"
+        } else {
+            "this is not HCL: is a quote, a comma, an = or a } missing before it? A block in \
+             another one needs a line of its own"
         };
         format!("line {line} column {column}: {reason}")
     })?;

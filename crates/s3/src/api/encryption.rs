@@ -122,6 +122,14 @@ pub fn is_requested(call: &S3Request) -> bool {
     call.head.headers.keys().any(|name| name.as_str().starts_with(HEADER))
 }
 
+/// Refuses a read that asks for encryption, as S3 does.
+pub fn reject_on_read(call: &S3Request) -> S3Result<()> {
+    if call.head.headers.contains_key(HEADER) {
+        return Err(invalid(format!("The header {HEADER} is not valid in a read.")));
+    }
+    Ok(())
+}
+
 /// Creates the key of a new object or upload, if the request or the bucket asks for encryption.
 /// Call it after a read barrier.
 pub async fn for_new_object(call: &S3Request) -> S3Result<Option<Unlocked>> {

@@ -287,6 +287,7 @@ fn requested_range(call: &S3Request, head: &ObjectMeta) -> S3Result<Option<(u64,
 
 /// GetObject and HeadObject.
 pub async fn get(call: &S3Request, with_body: bool) -> S3Result<Response<Body>> {
+    encryption::reject_on_read(call)?;
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
     let head = require_version(&call.ctx, &call.bucket, &call.key, call.version()).await?.head;
     let key = encryption::unlock(call, head.encryption.as_ref(), CUSTOMER)?;
