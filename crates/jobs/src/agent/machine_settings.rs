@@ -137,7 +137,7 @@ mod tests {
         );
         for (offer, attributes, wanted) in [
             ("cpu=8", "", "job-offer: \"cpu=8\" is not a known resource"),
-            ("memory=lots", "", "no amount"),
+            ("memory=lots", "", "not an amount"),
             ("ports=9-1", "", "ports=9-1"),
             ("gpus=0xV100", "", "gpus=0xV100"),
             ("gpus=65xV100", "", "at most 64 GPUs"),
