@@ -23,6 +23,8 @@ import { expand_query, expand_text, with_time } from "./variables.js";
 const REFRESH_MS = 10_000;
 /** Maximum values in a stat, gauge or bar gauge. */
 const VALUES_MAX = 50;
+/** With more series, areas that are not stacked would hide each other. */
+const FILLED_MAX = 4;
 /** @type {Record<string, number>} */
 const UNIT_S = { s: 1, m: 60, h: 3600, d: 86_400 };
 
@@ -83,7 +85,7 @@ function time_series(panel, { results, from, to }) {
   const lines = all.slice(0, LINES).map(({ name, field, points, step }, color) => {
     const { transform, stacking, fillOpacity } = field.custom;
     const stack = ["normal", "percent"].includes(stacking?.mode) ? stacking.mode : undefined;
-    return { metric: { name }, field, points, step, color, stack, filled: fillOpacity > 0, negative: transform === "negative-Y" };
+    return { metric: { name }, field, points, step, color, stack, filled: fillOpacity > 0 && (Boolean(stack) || all.length <= FILLED_MAX), negative: transform === "negative-Y" };
   });
   const name_of = (/** @type {Record<string, string>} */ { name = "" }) => name;
   const graphs = [...new Set(lines.map(({ field }) => field.unit ?? ""))].map((unit) => {
@@ -93,7 +95,7 @@ function time_series(panel, { results, from, to }) {
     const limits = (field.custom.thresholdsStyle?.mode ?? "off") === "off" ? [] : thresholds_of(field, highest);
     const format = formatter(own.some(({ stack }) => stack === "percent") ? "percentunit" : unit);
     const step = Math.max(...own.map((line) => line.step));
-    return plot({ lines: own, from, to, step }, (value) => format(value), name_of, { base: is_binary(unit) ? 1024 : 1000, min: field.min, max: field.max, limits });
+    return plot({ lines: own, from, to, step }, (value) => format(value), name_of, { base: is_binary(unit) ? 1024 : 1000, min: field.min, max: field.max, flat_max: unit === "percentunit" ? 0.02 : 2, limits });
   });
   const entries = lines.map(({ metric, field, points }) => ({ name: metric.name, value: display(field, points.at(-1)?.[1]) }));
   return [...graphs, legend(entries, all.length)];
@@ -129,7 +131,8 @@ function percent_of(field, value, highest) {
 /** @param {[number, number][]} points */
 function sparkline(points) {
   const [min = 0, max = 0] = [reduce(points, "min"), reduce(points, "max")];
-  const corners = points.map(([, value], i) => `${i},${max > min ? (19 - (18 * (value - min)) / (max - min)).toFixed(1) : 10}`);
+  if (min === max) return "";
+  const corners = points.map(([, value], i) => `${i},${(19 - (18 * (value - min)) / (max - min)).toFixed(1)}`);
   return svg("svg", { class: "sparkline", viewBox: `0 0 ${points.length - 1} 20`, preserveAspectRatio: "none", "aria-hidden": "true" }, svg("polyline", { points: corners.join(" ") }));
 }
 
@@ -158,7 +161,7 @@ function gauge(panel, data) {
     const steps = thresholds_of(field, highest).map(({ from, color }) => ({ color, from: percent_of(field, from, highest) }));
     const ring = steps.map(({ from, color }, i) => styled(arc("ring", 48, from, steps[i + 1]?.from), { "--c": color }));
     const shown = display(field, value);
-    const label = svg("text", { y: 7, "font-size": Math.min(19, 112 / shown.length) }, shown);
+    const label = svg("text", { y: 7, "font-size": Math.min(17, 92 / shown.length) }, shown);
     const dial = svg("svg", { viewBox: "-50 -50 100 77", role: "img", "aria-label": shown }, ...ring, arc("track", 40), arc("value", 40, 0, percent_of(field, value, highest)), label);
     return styled(make("div.gauge", dial, all.length > 1 ? make("span.quiet", name) : ""), { "--c": color_of(field, value, highest) });
   };
@@ -177,6 +180,8 @@ function bar_gauge(panel, data) {
 
 /** @type {Record<string, (panel: Panel, data: Data) => Node[]>} */
 const DRAW = { timeseries: time_series, stat, gauge, bargauge: bar_gauge, table: table_panel };
+/** What was drawn from each result, since the page is rendered again whenever another one arrives. @type {WeakMap<Data, {options: object, nodes: Node[]}>} */
+const drawings = new WeakMap();
 
 /**
  * Returns a panel's state and contents.
@@ -195,7 +200,11 @@ function contents(panel, scope, route) {
   if (!value) return why ? ["failed", [make("p", bad(why))]] : ["loading", [quiet("…")]];
   if (!value.results.length) return ["empty", [quiet(objects(panel.field.mappings).length || panel.field.noValue ? display(panel.field, undefined) : "No data")]];
   try {
-    return ["drawn", DRAW[panel.kind]?.(panel, value) ?? []];
+    const known = drawings.get(value);
+    // Copies of a repeated panel are new objects, but share their options.
+    const nodes = known && known.options === panel.options ? known.nodes : (DRAW[panel.kind]?.(panel, value) ?? []);
+    drawings.set(value, { options: panel.options, nodes });
+    return ["drawn", nodes.map((node) => node.cloneNode(true))];
   } catch (error) {
     return ["failed", [make("p", warn(`Cannot be drawn: ${error_message(error)}.`))]];
   }

@@ -33,7 +33,7 @@ mod scheduler;
 mod time_zones;
 mod watch;
 
-pub use agent::container::pin_image;
+pub use agent::container::{image_volumes, pin_image};
 pub use agent::directory::RELAY_SECRET_PATH;
 pub use agent::machine_settings::MachineSettings;
 pub use agent::task_usage::{TaskResources, TaskSample, TaskUsage};

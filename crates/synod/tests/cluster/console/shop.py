@@ -1,25 +1,35 @@
 """A small application for the console's tests, and its load.
 
 As a program it is one service: `shop.py NAME RELEASE BALANCER FLAGS [CALLEE...]`. A file `FLAGS/NAME`
-makes the service NAME fail, as does the release `broken`. Task 0 of `shop` is slow."""
+makes the service NAME fail, and the release `broken` cannot start. Task 0 of `shop` is slow."""
 
-import contextlib
 import http.client
 import http.server
 import os
+import queue
 import sys
 import threading
 import time
 from pathlib import Path
 
 
+#: Open connections to the balancer, which identifies a caller once per connection.
+idle: queue.SimpleQueue[http.client.HTTPConnection] = queue.SimpleQueue()
+
+
 def get(balancer: str, service: str) -> int:
-    with contextlib.closing(http.client.HTTPConnection(balancer, timeout=10)) as connection:
-        try:
-            connection.request("GET", f"/{service}/")
-            return connection.getresponse().status
-        except OSError:
-            return 503
+    try:
+        connection = idle.get_nowait()
+    except queue.Empty:
+        connection = http.client.HTTPConnection(balancer, timeout=10)
+    try:
+        connection.request("GET", f"/{service}/")
+        response = connection.getresponse()
+        response.read()
+    except (OSError, http.client.HTTPException):
+        return 503
+    idle.put(connection)
+    return response.status
 
 
 def deploy_arguments(name: str, count: int, *arguments: str) -> list[str]:
@@ -45,16 +55,18 @@ class Service(http.server.BaseHTTPRequestHandler):
         self.end_headers()
 
     def status(self) -> int:
-        name, release, balancer, flags, *callees = sys.argv[1:]
+        name, _, balancer, flags, *callees = sys.argv[1:]
         time.sleep(1.5 if (name, os.environ["SYNOD_TASK"]) == ("shop", "0") else 0.01)
         statuses = [get(balancer, callee) for callee in callees]
-        return 500 if release == "broken" or Path(flags, name).exists() else max([200, *statuses])
+        return 500 if Path(flags, name).exists() else max([200, *statuses])
 
     def log_message(self, *_: object) -> None:
         pass
 
 
 if __name__ == "__main__":
+    if sys.argv[2] == "broken":
+        sys.exit("this release is broken")
     print(f"{sys.argv[1]} {sys.argv[2]} is listening")
     address = ("127.0.0.1", int(os.environ["PORT"]))
     http.server.ThreadingHTTPServer(address, Service).serve_forever()
