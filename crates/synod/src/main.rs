@@ -81,7 +81,7 @@ enum Command {
     #[command(mut_args(job::service_help))]
     Deploy(Box<job::DeployArgs>),
     /// Run, list and stop jobs on the cluster
-    Job(job::JobArgs),
+    Job(Box<job::JobArgs>),
     /// List and remove the volumes that store service data
     Volume(job::VolumeArgs),
     /// Run Hadoop Streaming scripts; accepts the same arguments as the hadoop command
@@ -198,7 +198,7 @@ fn main() -> ExitCode {
         Command::Certificate(args) => args.run(),
         Command::Config(args) => config::run(&args),
         Command::Deploy(args) => job::run_deploy(*args),
-        Command::Job(args) => job::run(args),
+        Command::Job(args) => job::run(*args),
         Command::Volume(args) => job::run_volume(args),
         Command::Mapreduce(args) => mapreduce::run(args),
         Command::Hadoop { words: message } => hadoop::run(&message),

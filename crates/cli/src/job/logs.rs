@@ -353,6 +353,12 @@ pub(super) async fn print_logs(
     if known.record.job.is_service && task.is_none() && !is_stderr {
         return service_logs(connect, jobs, name, follow).await;
     }
+    let name = if known.record.job.schedule.is_some() {
+        let latest = view.runs_of(name).pop().ok_or_else(|| format!("{name} has not run yet"))?;
+        latest.record.job.name.as_str()
+    } else {
+        name
+    };
     let stream = if is_stderr { OutputStream::Stderr } else { OutputStream::Stdout };
     task_logs(connect, jobs, (name, task.unwrap_or(0)), stream, follow).await
 }

@@ -312,15 +312,7 @@ impl JobArgs {
                 Ok(())
             }
             JobCommand::Queue { name: Some(name), weight, min, max } => {
-                // Omitted flags keep their current values.
-                let known = with_timeout(&connect, jobs.view()).await?.queues.get(&name).copied();
-                let known = known.unwrap_or_default();
-                let share = QueueShare {
-                    weight: weight.unwrap_or(known.weight),
-                    min: min.unwrap_or(known.min),
-                    max: max.unwrap_or(known.max),
-                };
-                with_timeout(&connect, jobs.set_queue(&name, share)).await
+                update_queue(&connect, &jobs, &name, weight, (min, max)).await
             }
             JobCommand::Queue { .. } => {
                 nodes::print_queues(&connect, &with_timeout(&connect, jobs.view()).await?);
@@ -332,6 +324,24 @@ impl JobArgs {
             | JobCommand::Trial(_) => Ok(()),
         }
     }
+}
+
+/// Changes a queue's weight and the bounds of its share. Omitted values stay as they are.
+async fn update_queue(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    name: &str,
+    weight: Option<u32>,
+    (min, max): (Option<u32>, Option<u32>),
+) -> Outcome {
+    let known = with_timeout(connect, jobs.view()).await?.queues.get(name).copied();
+    let known = known.unwrap_or_default();
+    let share = QueueShare {
+        weight: weight.unwrap_or(known.weight),
+        min: min.unwrap_or(known.min),
+        max: max.unwrap_or(known.max),
+    };
+    with_timeout(connect, jobs.set_queue(name, share)).await
 }
 
 /// Streams a submitted job's output and exits as the job does. With `detach`, only prints its name.

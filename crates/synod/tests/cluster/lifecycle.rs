@@ -91,6 +91,7 @@ fn schedule_skips_overlapping_runs_and_can_be_replaced_and_triggered() {
     wait_status(&at, "report", "-01-01 03:00:00 Asia/Tokyo");
     succeeds(&at, "job stop", &[runs[0]]);
     assert_eq!(succeeds(&at, "job trigger report", &[]), "reported\n");
+    assert_eq!(succeeds(&at, "job logs report", &[]), "reported\n");
     assert!(succeeds(&at, "job list", &[]).contains("scheduled"));
 }
 
