@@ -18,6 +18,9 @@ use synod_kv_state::{KeyRange, KeyValue};
 /// How often a waiting query checks that its node still has a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Answers a read from a catalog.
+pub type Evaluate = dyn Fn(&Catalog) -> Result<Answer> + Send + Sync;
+
 pub struct Query {
     pub range: KeyRange,
     pub keys_only: bool,
@@ -126,7 +129,7 @@ impl Store {
         &self,
         (options, hash): (ReadOptions, &str),
         connections: &ServerStats,
-        answer: Arc<dyn Fn(&Catalog) -> Result<Answer> + Send + Sync>,
+        answer: Arc<Evaluate>,
     ) -> Result<(Answer, Duration)> {
         if !options.is_stale {
             self.keyspace.barrier().await?;

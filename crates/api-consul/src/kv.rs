@@ -347,6 +347,7 @@ mod tests {
     fn snapshot() -> Snapshot {
         let entries = [entry("free", ""), entry("held", "a")];
         Snapshot {
+            deletion: 1,
             revision: 8,
             entries: entries.map(|entry| (entry.key.clone(), entry)).into(),
             live_sessions: ["a".to_owned(), "b".to_owned()].into(),

@@ -300,7 +300,8 @@ impl Node {
 /// left the results of some query: because it is gone, or because `group` has changed.
 fn diff<T: Serialize>(
     prefix: &str,
-    (old, new): (&BTreeMap<String, Arc<T>>, &BTreeMap<String, Arc<T>>),
+    old: &BTreeMap<String, Arc<T>>,
+    new: &BTreeMap<String, Arc<T>>,
     group: fn(&T) -> &str,
     writes: &mut Vec<Op>,
 ) -> bool {
@@ -339,8 +340,8 @@ pub fn writes(name: &str, old: Option<&Node>, new: Option<&Node>) -> Vec<Op> {
         writes.push(put(layout::node_key(name, ALIVE), "", new.lease));
     }
     let [services, checks] = [SERVICE, CHECK].map(|kind| layout::record_key(name, kind));
-    let mut has_left = diff(&services, (&old.services, &new.services), |s| &s.name, &mut writes);
-    has_left |= diff(&checks, (&old.checks, &new.checks), |c| &c.service, &mut writes);
+    let mut has_left = diff(&services, &old.services, &new.services, |s| &s.name, &mut writes);
+    has_left |= diff(&checks, &old.checks, &new.checks, |c| &c.service, &mut writes);
     writes.extend(has_left.then_some(marker));
     writes
 }

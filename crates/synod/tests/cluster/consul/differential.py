@@ -49,7 +49,7 @@ IGNORED = {"CreateIndex", "ModifyIndex", "Definition", "Proxy", "ServiceProxy", 
 
 def random_write(rng: random.Random) -> Request:
     pick = rng.choice
-    service, name, node = pick(["s1", "s2", "s/3"]), pick(["web", "db"]), pick(["x", "y"])
+    (service, name), node = pick([("s1", "web"), ("s2", "web"), ("s/3", "db")]), pick(["x", "y"])
     check = pick([f"service:{service}", f"service:{service}", f"service:{service}:2", "c1", "c2"])
     fields = {
         "ID": service,
@@ -88,6 +88,7 @@ class Side:
 
     def __init__(self, api: Server) -> None:
         self.api = api
+        wait_for("the server is in its catalog", lambda: len(api.get("catalog/service/consul")), 1)
         own = api.get("catalog/service/consul")[0]
         self.aliases: dict[str, str] = {own["ID"]: "own ID"}
 
@@ -108,6 +109,9 @@ class Side:
             if value.get("ID") == "consul":
                 return "the server's own service"
             fields = {key: self.normalize(item) for key, item in value.items() if key not in IGNORED}
+            if "CheckID" in fields:
+                # Consul does not update this copy when the service's tags change.
+                fields.pop("ServiceTags", None)
             if "AggregatedStatus" in fields:
                 # Only here, Consul 1.7 leaves out the type of a check.
                 fields["Checks"] = self.normalize([{**check, "Type": ""} for check in fields["Checks"]])

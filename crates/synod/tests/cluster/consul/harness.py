@@ -151,7 +151,8 @@ class Machine:
         """Starts a real Consul with the node name n0."""
         api = Server(self.port())
         ports = {"http": api.port, "serf_lan": self.port(), "server": self.port(), "dns": -1, "grpc": -1, "serf_wan": -1}
-        config = self.write("consul.json", {"ports": ports, "disable_update_check": True})
+        # By default, a check's new output reaches the catalog only after minutes.
+        config = self.write("consul.json", {"ports": ports, "disable_update_check": True, "check_update_interval": "0s"})
         program = self.peers / "conda/bin/consul"
         self.start("consul", program, "agent", "-dev", "-bind=127.0.0.1", "-node=n0", f"-config-file={config}")
         wait_for("Consul has registered its node", lambda: "lan" in (api.get("catalog/nodes")[0]["TaggedAddresses"] or {}))

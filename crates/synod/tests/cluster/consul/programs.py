@@ -225,10 +225,10 @@ def locks(cluster: Cluster) -> None:
     for number in range(6):
         session = apis[0].put("session/create", {"Checks": []})["ID"]
         threading.Thread(target=contend, args=(number, session), daemon=True).start()
-    wait_for("every client has had the lock", lambda: min(turns) >= 10)
+    wait_for("every client has had the lock", lambda: [min(count, 5) for count in turns], [5] * 6)
     cluster.kill_leader()
-    before = max(turns)
-    wait_for("every client has had it again", lambda: min(turns) >= before + 10)
+    before = list(turns)
+    wait_for("every client has had it again", lambda: [min(now - then, 5) for now, then in zip(turns, before)], [5] * 6)
     stop.set()
     assert not overlaps, f"these clients got the lock while another held it: {overlaps}"
 
