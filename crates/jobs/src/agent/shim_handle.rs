@@ -54,6 +54,10 @@ impl ShimHandle {
         command.arg0(PROCESS_NAME).args(arguments).process_group(0);
         // A balancer tells by this directory which job a process belongs to.
         command.current_dir(dir);
+        // The shim connects to nobody, and would fail on paths relative to the node's directory.
+        for variable in ["SYNOD_CLUSTER_FILE", "SYNOD_CACERT", "SYNOD_CERT", "SYNOD_KEY"] {
+            command.env_remove(variable);
+        }
         // Shims outlive the node, so they must not hold its log pipe open.
         command.stdin(OwnedFd::from(listener)).stdout(Stdio::null()).stderr(Stdio::null());
         let pid = Pid::from_child(&command.spawn()?).as_raw_pid();
