@@ -127,7 +127,8 @@ fn prefix_and_cell_are_recovered_without_overwriting() {
     for key in ["/app/a", "/app/b", "/app/orders/1", "/other"] {
         succeeds(&at, "put", &[key, "old"]);
     }
-    succeeds(&at, "bench put --fill --keys 250", &[]);
+    let fill = ["bench", "put", "--fill", "--keys", "250", "--endpoints", at.as_str()];
+    synod(&[], &fill).expect("the keys are written");
     succeeds(&at, "file set config old", &[]);
     target.run(&at, "create").expect("a backup");
     assert_eq!(target.run(&at, "verify").expect("it is good")[0]["verified"], true);
@@ -220,7 +221,8 @@ fn volumes_are_dumped_or_named_and_an_application_is_recovered() {
         || std::fs::read_to_string(volume_file(&cluster)).is_ok_and(|found| found == rows);
 
     let create = ["backup", "create", "--to", &target.path, "--key-file", &target.key];
-    let output = shell::run(&at, &create);
+    let mut command = shell::foreground_command(env!("CARGO_BIN_EXE_synod"));
+    let output = command.args(create).env("SYNOD_ENDPOINTS", &at).output().expect("synod runs");
     let printed = text(&output.stdout) + &text(&output.stderr);
     assert!(output.status.success() && printed.contains("dumped: shop-data/0"), "{printed}");
     assert!(printed.contains("volume shop-cache/0 is not in the backup: service"), "{printed}");
