@@ -538,9 +538,9 @@ def pushes() -> None:
             ("a body as it is sent", 40 * MIB, 40 * MIB + 1, "413", body),
             ("memory of a remote write", 0, 24, MEMORY, lambda n: n and histograms(n)),
             ("a report", 8 * MIB, 8 * MIB + 1, "413", lambda n: report("#".ljust(n - 1) + "\n")),
-            ("a report's samples", 25_000, 25_001, "25000 samples", lambda n: report(samples(n))),
+            ("a report's samples", 35_000, 35_001, "35000 samples", lambda n: report(samples(n))),
             ("a report's sender", 512, 513, "512 bytes", lambda n: report("", "s" * n)),
-            ("reported series", 15_000, 15_001, "40000", lambda n: report(samples(n), "t")),
+            ("reported series", 5_000, 5_001, "40000", lambda n: report(samples(n), "t")),
             ("pushed samples", 200_000, 200_001, "200000", lambda n: push(*additions[n])),
         )
     # Every push rewrites the file of all groups, so most of them are put there beforehand.
