@@ -27,6 +27,42 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const EXIT_FAILED: i32 = 1;
 const EXIT_INTERRUPTED: i32 = 130;
 
+/// Arguments of `synod job logs`.
+#[derive(clap::Args)]
+pub(super) struct LogsArgs {
+    /// Job name
+    pub(super) job: String,
+    /// Task number [default: 0, or all instances of a service]
+    #[arg(long, value_name = "NUMBER")]
+    task: Option<u32>,
+    /// Print the task's standard error
+    #[arg(long)]
+    stderr: bool,
+    /// Keep streaming output until the task exits
+    #[arg(long, short)]
+    follow: bool,
+    /// Print the output of earlier runs instead, such as failed ones: the last eight, oldest
+    /// first
+    #[arg(long, conflicts_with = "follow")]
+    earlier: bool,
+    #[command(flatten)]
+    search: SearchArgs,
+}
+
+impl LogsArgs {
+    pub(super) async fn run(self, connect: &ConnectArgs, jobs: &JobClient) -> Outcome {
+        let LogsArgs { job, task, stderr, follow, earlier, search } = self;
+        if earlier {
+            let view = with_timeout(connect, jobs.view()).await?;
+            print_earlier_runs(connect, &view, &job, (task, stderr)).await
+        } else if search.is_given() {
+            search.run(connect, jobs, &job, (task, stderr), follow).await
+        } else {
+            print_logs(connect, jobs, &job, (task, stderr), follow).await
+        }
+    }
+}
+
 /// A reader for one output stream of one task run.
 struct LogReader {
     address: String,

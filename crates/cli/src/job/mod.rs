@@ -64,25 +64,7 @@ enum JobCommand {
         job: String,
     },
     /// Print a task's output, from whichever node has it
-    Logs {
-        /// Job name
-        job: String,
-        /// Task number [default: 0, or all instances of a service]
-        #[arg(long, value_name = "NUMBER")]
-        task: Option<u32>,
-        /// Print the task's standard error
-        #[arg(long)]
-        stderr: bool,
-        /// Keep streaming output until the task exits
-        #[arg(long, short)]
-        follow: bool,
-        /// Print the output of earlier runs instead, such as failed ones: the last eight, oldest
-        /// first
-        #[arg(long, conflicts_with = "follow")]
-        earlier: bool,
-        #[command(flatten)]
-        search: log_search::SearchArgs,
-    },
+    Logs(logs::LogsArgs),
     /// Run a command, or a shell, inside a running task, with its user and environment
     Exec(exec::ExecArgs),
     /// Stop a job and wait for its tasks to exit; they are signalled, then killed after their grace
@@ -191,7 +173,7 @@ impl JobCommand {
         match self {
             JobCommand::Run { spec, .. } | JobCommand::Plan(spec) => spec.scope(),
             JobCommand::Status { job }
-            | JobCommand::Logs { job, .. }
+            | JobCommand::Logs(logs::LogsArgs { job, .. })
             | JobCommand::Trigger { job, .. }
             | JobCommand::Exec(exec::ExecArgs { job, .. })
             | JobCommand::Stop { job }
@@ -268,19 +250,10 @@ impl JobArgs {
             JobCommand::Status { job } => {
                 show::print_job(&connect, &with_timeout(&connect, jobs.view()).await?, &job)
             }
-            JobCommand::Logs { job, task, stderr, earlier: true, .. } => {
-                let view = with_timeout(&connect, jobs.view()).await?;
-                logs::print_earlier_runs(&connect, &view, &job, (task, stderr)).await
-            }
-            JobCommand::Logs { job, task, stderr, follow, search, .. } if search.is_given() => {
-                search.run(&connect, &jobs, &job, (task, stderr), follow).await
-            }
+            JobCommand::Logs(args) => args.run(&connect, &jobs).await,
             JobCommand::Exec(args) => {
                 let view = with_timeout(&connect, jobs.view()).await?;
                 terminal::exit(args.run(&connect, &view).await?)
-            }
-            JobCommand::Logs { job, task, stderr, follow, .. } => {
-                logs::print_logs(&connect, &jobs, &job, (task, stderr), follow).await
             }
             JobCommand::Stop { job } => {
                 with_timeout(&connect, jobs.stop(&job)).await?;

@@ -166,11 +166,7 @@ async fn hanging_instance_is_ejected_when_clients_time_out() {
     // The proxy notices the disconnects a moment later.
     let pages = AdminServer::start("127.0.0.1:0", directory).await.expect("a port");
     let gone = async {
-        while !get(pages.address(), "x", "/")
-            .await
-            .1
-            .contains("it was ejected after consecutive failures")
-        {
+        while !get(pages.address(), "x", "/").await.1.contains("ejected for ") {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
