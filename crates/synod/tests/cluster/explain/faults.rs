@@ -30,13 +30,13 @@ pub const FAULTS: &[Fault] = &[
         "slow disk",
         ("slow disk", "follower"),
         |s| s.inject_faults(s.follower, [250, 0, 0]),
-        Stage::well,
+        Stage::recover,
     ),
     fault(
         "slow disk of the leader",
         ("slow disk", "leader"),
         |s| s.inject_faults(s.leader, [250, 0, 0]),
-        Stage::well,
+        Stage::recover,
     ),
     fault(
         "disk that fails a sync",
@@ -54,16 +54,16 @@ pub const FAULTS: &[Fault] = &[
         "clock that jumps",
         ("clock differs", "follower"),
         |s| s.inject_faults(s.follower, [0, 0, 37]),
-        Stage::well,
+        Stage::recover,
     ),
-    fault("cut link", ("link cut", "link"), |s| s.link(1.0, 0), Stage::well),
+    fault("cut link", ("link cut", "link"), |s| s.link(1.0, 0), Stage::recover),
     fault(
         "link cut in one direction",
         ("link cut", "link"),
         |s| s.cluster.wire().rule(s.follower, s.other, 1.0, 0),
-        Stage::well,
+        Stage::recover,
     ),
-    fault("link that loses packets", ("packets lost", "link"), |s| s.link(0.1, 0), Stage::well),
+    fault("link that loses packets", ("packets lost", "link"), |s| s.link(0.1, 0), Stage::recover),
     fault(
         "node whose network loses packets",
         ("packets lost", "follower"),
@@ -71,13 +71,13 @@ pub const FAULTS: &[Fault] = &[
             s.link(0.1, 0);
             s.cluster.wire().both(s.follower, s.leader, 0.1, 0);
         },
-        Stage::well,
+        Stage::recover,
     ),
     fault(
         "link that loses large packets",
         ("large packets lost", "link"),
         |s| s.cluster.wire().limit_mtu(s.follower, s.other, 1_000),
-        Stage::well,
+        Stage::recover,
     ),
     fault(
         "followers with each other's address",
@@ -89,7 +89,7 @@ pub const FAULTS: &[Fault] = &[
         "all clocks go back",
         ("clocks went back", ""),
         |s| (0..3).for_each(|i| s.inject_faults(i, [0, 0, -300])),
-        Stage::well,
+        Stage::recover,
     ),
     fault("inodes used up", ("inodes used up", "follower"), Stage::exhaust_inodes, Stage::tidy),
     fault(
@@ -98,7 +98,7 @@ pub const FAULTS: &[Fault] = &[
         |s| s.service("web", "w1", "test $(($(date +%s%N) / 1300000000 % 2)) = 0", &[]),
         Stage::quiet,
     ),
-    fault("slow link", ("slow link", "link"), |s| s.link(0.0, 90), Stage::well),
+    fault("slow link", ("slow link", "link"), |s| s.link(0.0, 90), Stage::recover),
     fault(
         "leader that is cut off",
         ("leader down", "leader"),
@@ -106,7 +106,7 @@ pub const FAULTS: &[Fault] = &[
             s.cluster.wire().both(s.leader, s.follower, 1.0, 0);
             s.cluster.wire().both(s.leader, s.other, 1.0, 0);
         },
-        Stage::well,
+        Stage::recover,
     ),
     fault(
         "paused follower",
