@@ -29,9 +29,10 @@ const CSRF_HEADER: &str = "synod-action";
 const JOB_ACTIONS: [&str; 6] = ["stop", "restart", "scale", "revert", "drain", "undrain"];
 const LEAD: &str = "lead";
 const SAVE_PANEL: &str = "save-panel";
-/// Action timeout. A restart waits for tasks, which have five seconds to stop before they are
-/// killed.
+/// How long a request waits for its action.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a restart may go on after its request. It exceeds a task's longest grace period.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(2 * 3_600);
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
 
 /// A node's handler for console actions.
@@ -149,19 +150,32 @@ impl ConsoleActions {
         let name =
             name.ok_or((StatusCode::BAD_REQUEST, "the query parameter `name` is missing".into()))?;
         let arguments = Arguments::parse(&request).map_err(|why| (StatusCode::BAD_REQUEST, why))?;
-        let done = async {
-            match &*action {
-                LEAD => self.transfer_leadership(&name).await,
-                _ => self.run_as(caller.clone(), &action, &name, &arguments).await,
-            }
+        let (limit, outlook) = match &*action {
+            "restart" => (RESTART_TIMEOUT, "the restart continues in the background"),
+            _ => (ACTION_TIMEOUT, "the action may or may not have taken effect"),
         };
-        let late = |_| {
-            "timed out waiting for the cluster: the action may or may not have taken effect"
-                .to_owned()
+        // A batch job would stay stopped if its restart ended with the request.
+        let work = self.clone().perform(caller, action, name, arguments);
+        let task = tokio::spawn(tokio::time::timeout(limit, work));
+        let Ok(Ok(Ok(done))) = tokio::time::timeout(ACTION_TIMEOUT, task).await else {
+            let why = format!("timed out waiting for the cluster: {outlook}");
+            return Err((StatusCode::SERVICE_UNAVAILABLE, why));
         };
-        let done = tokio::time::timeout(ACTION_TIMEOUT, done).await;
-        let done = done.map_err(|e| (StatusCode::SERVICE_UNAVAILABLE, late(e)))?;
-        done.map_err(|why| (StatusCode::CONFLICT, why))?;
+        done.map_err(|why| (StatusCode::CONFLICT, why))
+    }
+
+    /// Runs an action, and audits it if it succeeds.
+    async fn perform(
+        self,
+        caller: Caller,
+        action: String,
+        name: String,
+        arguments: Arguments,
+    ) -> Outcome {
+        match &*action {
+            LEAD => self.transfer_leadership(&name).await?,
+            _ => self.run_as(caller.clone(), &action, &name, &arguments).await?,
+        }
         tracing::info!(
             target: "synod::audit",
             event = "action",
