@@ -58,11 +58,11 @@ impl Job {
 
     /// Returns the job that runs the release command with the service's image, environment and user.
     fn release_job(&self) -> Job {
-        // It can call the application's services, but answers to no name.
-        let isolation = self.isolation.as_ref().map(|isolation| Isolation {
-            application: isolation.application.clone(),
-            ..Isolation::default()
-        });
+        let mut isolation = self.isolation.as_ref().map(Isolation::for_one_off);
+        if let Some(isolation) = &mut isolation {
+            // The service's entry point would take the command for its arguments.
+            isolation.container.entrypoint = None;
+        }
         Job {
             name: self.release_job_name(),
             command: self.release_command.clone(),
