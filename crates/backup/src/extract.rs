@@ -36,7 +36,8 @@ pub struct BucketReader<'a> {
 }
 
 impl<'a> BucketReader<'a> {
-    /// Lists a bucket's objects in the order in which they are stored, and checks their data.
+    /// Lists a bucket's objects in the order in which they are stored, and checks the data of those
+    /// that are not encrypted.
     pub fn open(
         repository: &'a Repository,
         manifest: &Manifest,
@@ -68,7 +69,7 @@ impl<'a> BucketReader<'a> {
             }
         }
         let mut this = BucketReader { reader: ExtentReader::new(repository), extents };
-        for object in &objects {
+        for object in objects.iter().filter(|object| !object.is_encrypted) {
             let lengths = this.read(object).map(|piece| piece.map(|data| data.len() as u64));
             if lengths.sum::<Result<u64>>()? != object.size {
                 let name = format!("{bucket}/{}", object.key.escape_debug());

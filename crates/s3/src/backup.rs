@@ -360,6 +360,8 @@ pub struct ObjectRecord {
     pub headers: BTreeMap<String, String>,
     /// The blobs that hold its data, in order.
     pub blobs: Vec<BlobId>,
+    /// Whether the blobs hold ciphertext, which cannot be written through the API.
+    pub is_encrypted: bool,
 }
 
 fn encode_pairs<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> String {
@@ -371,14 +373,15 @@ impl ObjectRecord {
     /// Parses a record below [`object_prefix`]. `name` is the rest of its key.
     pub fn parse(name: &[u8], value: &[u8]) -> Result<ObjectRecord, String> {
         let key = String::from_utf8_lossy(name).into_owned();
-        let ObjectMeta { size, mut headers, tags, pieces, .. } = serde_json::from_slice(value)
-            .map_err(|e| format!("the record of {key:?} cannot be read: {e}"))?;
+        let ObjectMeta { size, mut headers, tags, pieces, encryption, .. } =
+            serde_json::from_slice(value)
+                .map_err(|e| format!("the record of {key:?} cannot be read: {e}"))?;
         if !tags.is_empty() {
             let tags = tags.iter().map(|(name, value)| (name.as_str(), value.as_str()));
             headers.insert("x-amz-tagging".into(), encode_pairs(tags));
         }
         let blobs = pieces.into_iter().map(|(blob, _)| blob).collect();
-        Ok(ObjectRecord { key, size, headers, blobs })
+        Ok(ObjectRecord { key, size, headers, blobs, is_encrypted: encryption.is_some() })
     }
 }
 

@@ -163,6 +163,8 @@ pub(super) fn recover(recovery: &Recovery<'_>, bucket: &str, into: &str) -> Outc
     let nodes = recovery.call(find_storage_nodes(recovery.connect))?;
     let opened = BucketReader::open(&recovery.repository, &recovery.manifest, bucket);
     let (mut reader, objects) = opened.map_err(|e| e.to_string())?;
+    let (encrypted, objects): (Vec<ObjectRecord>, Vec<ObjectRecord>) =
+        objects.into_iter().partition(|object| object.is_encrypted);
     let (mut writer, root) = (ObjectWriter { recovery, nodes }, format!("/{into}"));
     if !writer.exists(&root)? {
         require_success(writer.send(&request(Method::PUT, &root, &[]))?)?;
@@ -181,6 +183,15 @@ pub(super) fn recover(recovery: &Recovery<'_>, bucket: &str, into: &str) -> Outc
         }
         done += object.size;
         progress("recovering objects", done, Some(total));
+    }
+    if let Some(first) = encrypted.first() {
+        return Err(format!(
+            "recovered {} objects, but not the {} with server-side encryption, such as {:?}: only \
+             `synod backup restore` restores those",
+            counts.recovered,
+            encrypted.len(),
+            first.key
+        ));
     }
     Ok(counts)
 }
