@@ -78,7 +78,8 @@ pub fn requests(node: &Cluster) {
             ("request", largest, REQUEST_BYTES + 1, large, &value),
             ("key", 32_000, 32_001, "", &key),
             ("operations", 128, 129, "too many operations", &operations),
-            ("depth", 49, 50, "recursion limit", &depth),
+            // The node accepts 49, but the reply then exceeds this client's own recursion limit.
+            ("depth", 48, 50, "recursion limit", &depth),
             ("reads", 63, 64, much, &reads),
             ("spans", 2, 128, much, &spans),
             ("reads of a new value", 7, 63, much, &read_back),
