@@ -39,7 +39,7 @@ fn scenario(cluster: &Cluster, script: &str, args: &[&str]) -> String {
     text(&done.stdout)
 }
 
-/// Runs a scenario on a node that takes jobs, with a balancer. Its services are stopped afterwards.
+/// Runs a scenario on a node that takes jobs, with a balancer.
 fn application_scenario(script: &str, settings: &[&str], args: &[&str]) {
     let mut ports = free_ports(15);
     let [front, pages, dns] = [(); 3].map(|()| format!("127.0.0.1:{}", ports.remove(0)));
@@ -53,9 +53,6 @@ fn application_scenario(script: &str, settings: &[&str], args: &[&str]) {
     let flags = tempfile::tempdir().expect("a temporary directory");
     let flags_dir = flags.path().to_str().expect("a UTF-8 path");
     println!("{}", scenario(&cluster, script, &[&[front.as_str(), flags_dir][..], args].concat()));
-    for service in ["shop", "cart", "stock", "web", "db"] {
-        run(&at, &["job", "stop", service]);
-    }
 }
 
 #[test]

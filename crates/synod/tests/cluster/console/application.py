@@ -1,5 +1,6 @@
 """Uses the console as the owner of an application would: `application.py BALANCER DIRECTORY`."""
 
+import atexit
 import json
 import secrets
 import sys
@@ -104,6 +105,8 @@ def every_page_loads(page: Browser) -> None:
         page.expect("#page h1")
 
 
+for deployed in ("shop", "cart", "stock"):
+    atexit.register(synod, "job", "stop", deployed, check=False)
 wait_for("a node for jobs", lambda: synod("job", "nodes").strip())
 threading.Thread(target=send_traces, daemon=True).start()
 deploy("stock", 1, "1.0")

@@ -2,6 +2,7 @@
 
 The node has a rule that alerts on failed requests, and sends its alerts to the webhook."""
 
+import atexit
 import http.server
 import json
 import sys
@@ -38,6 +39,8 @@ def expect(service: str, text: str) -> None:
 
 webhook = http.server.HTTPServer(("127.0.0.1", int(port)), Webhook)
 threading.Thread(target=webhook.serve_forever, daemon=True).start()
+for deployed in ("web", "db"):
+    atexit.register(synod, "job", "stop", deployed, check=False)
 wait_for("a node for jobs", lambda: synod("job", "nodes").strip())
 synod(*deploy_arguments("db", 1, "1.0", balancer, flags))
 synod(*deploy_arguments("web", 1, "1.0", balancer, flags, "db"))
