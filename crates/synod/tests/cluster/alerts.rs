@@ -132,7 +132,13 @@ fn builtin_and_etcd_alerts_evaluate_and_detect_node_loss() {
     assert!(deployed.status.success(), "{}", text(&deployed));
     let shipped = root().join("alerts/synod.yml");
     // Only nodes with TLS, objects or backups export these, or nodes that see an incident.
-    let others = ["synod_service_incident", "synod_backup", "synod_certificate", "synod_tls", "synod_object"];
+    let others = [
+        "synod_service_incident",
+        "synod_backup",
+        "synod_certificate",
+        "synod_tls",
+        "synod_object",
+    ];
     let is_own = |name: &&String| !others.iter().any(|other| name.starts_with(other));
     for name in names_of(&shipped).union(&names_of(&mixin)).filter(is_own) {
         until("every name is exported", || {
