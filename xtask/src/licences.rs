@@ -4,13 +4,14 @@ use std::path::Path;
 use std::process::Command;
 
 /// Licences that require only attribution. Every dependency must be usable under these alone.
-const ALLOWED: [&str; 11] = [
+const ALLOWED: [&str; 12] = [
     "MIT",
     "Apache-2.0",
     "Apache-2.0 WITH LLVM-exception",
     "BSD-2-Clause",
     "BSD-3-Clause",
     "BSL-1.0",
+    "CDLA-Permissive-2.0",
     "ISC",
     "0BSD",
     "Unicode-3.0",
