@@ -20,7 +20,7 @@ use synod_kv_state::{
 /// Larger ranges are read on a blocking thread.
 const INLINE_KEYS_MAX: usize = 1_000;
 const INLINE_BYTES_MAX: usize = 256 << 10;
-/// The keys and the bytes of values after which a large read checks its limits again.
+/// Page size of a large read, in keys and value bytes. Limits are checked after each page.
 const PAGE_KEYS: usize = 128;
 const PAGE_BYTES: usize = 1 << 20;
 /// Leases last whole seconds, so an acquisition waits for a shorter lock delay instead of failing.
@@ -42,7 +42,7 @@ pub fn get(state: &State, key: String) -> Result<Option<KeyValue>> {
     Ok(state.page(&single_key(key), 1, usize::MAX)?.pop())
 }
 
-/// Returns the bytes of the keys and values.
+/// Returns the total size of the keys and values, in bytes.
 pub fn size(pairs: &[KeyValue]) -> usize {
     pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum()
 }
@@ -90,7 +90,7 @@ impl Store {
         self.keyspace.run_blocking(move || read_pages(&state, request.range, keys_only)).await?
     }
 
-    /// Counts the keys of a range at a revision, or at the state's own for 0.
+    /// Counts the keys of a range at `revision`, or at the state's revision if it is 0.
     pub async fn count(&self, state: &State, range: KeyRange, revision: i64) -> Result<usize> {
         let request = RangeRequest { range, revision, count_only: true, ..RangeRequest::default() };
         Ok(self.keyspace.read_as(state.clone(), request, |found, _| found.count as usize).await?)
@@ -209,7 +209,7 @@ fn is_alive(state: &State, id: &str) -> Result<bool> {
         && get(state, layout::session_key(id, NODE))?.is_some())
 }
 
-/// Returns the whole length of the lock delay that the key is in, or zero.
+/// Returns the full duration of the key's active lock delay, or zero if there is none.
 fn lock_delay(state: &State, key: &str) -> Result<Duration> {
     let Some(pair) = get(state, layout::delay_key(key))? else { return Ok(Duration::ZERO) };
     let nanos = str::from_utf8(&pair.value).ok().and_then(|text| text.parse::<u64>().ok());

@@ -122,7 +122,7 @@ impl Meter {
         self.traffic.received.inc();
     }
 
-    /// Records that all requests but the newest `unanswered` have their response.
+    /// Marks all requests as answered, except for the newest `unanswered`.
     pub fn on_answered(&mut self, unanswered: usize) {
         let (answered, now) = (self.arrivals.len().saturating_sub(unanswered), Instant::now());
         let mut latency = lock(&self.traffic.latency);

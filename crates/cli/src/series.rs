@@ -76,7 +76,7 @@ fn block_dirs(dir: &Path) -> Outcome<Vec<PathBuf>> {
     blocks.sort();
     if blocks.is_empty() {
         return Err(format!(
-            "{} has no blocks: a node's data directory has them once its series are three hours old",
+            "{} has no blocks: a node writes its first block after three hours",
             blocks_dir.display()
         ));
     }

@@ -20,7 +20,7 @@ pub struct ReservationRequest {
     pub priority: u8,
     /// The requester's display name.
     pub owner: String,
-    /// The request time, Unix time, ms.
+    /// The request time, in Unix milliseconds.
     pub asked_ms: u64,
 }
 
@@ -65,6 +65,6 @@ pub struct GrantedReservation {
     pub owner: String,
     /// The queue it is charged to.
     pub queue: String,
-    /// The grant time, Unix time, ms.
+    /// The grant time, in Unix milliseconds.
     pub since_ms: u64,
 }

@@ -7,7 +7,7 @@
 //! **Keyspace layout**
 //! - A session is a lease with a record under [`SESSIONS`].
 //! - A lock `N` is a queue with one key `N/<session>` per contender, ordered by create revision.
-//!   etcd's clients use the same layout, so both exclude each other.
+//!   etcd's clients use the same layout, so their locks and ours exclude each other.
 //! - An election candidate is a session with a record under [`CANDIDATES`]. The best healthy
 //!   candidate enters the leader lock's queue when that lock is free.
 //! - A service instance is a session with a record under [`SERVICES`]. In active/passive mode, the

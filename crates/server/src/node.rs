@@ -63,7 +63,7 @@ pub fn die_with_parent() {
     if let Err(e) =
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))
     {
-        tracing::warn!(error = %e, "cannot arrange to exit with the parent process");
+        tracing::warn!(error = %e, "cannot set the parent-death signal");
     }
 }
 

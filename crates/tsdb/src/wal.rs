@@ -144,6 +144,10 @@ impl LogBuffer {
             if let Some(labels) = head.labels(id) {
                 put_definition(&mut out, id, &labels);
             }
+            // One push can define more series than fit into a segment.
+            if out.len() >= RECORD_BYTES {
+                self.batch.records.push(std::mem::take(&mut out));
+            }
         }
         out
     }
@@ -294,6 +298,17 @@ mod tests {
 
     fn options() -> JournalOptions {
         JournalOptions { segment_bytes: 1 << 20, spares_max: 1 }
+    }
+
+    #[test]
+    fn large_push_is_split_into_records_that_fit_a_segment() {
+        let (mut head, mut buffer) = (Head::new(Limits::default()), LogBuffer::default());
+        let labels = |n: usize| Labels::new([("__name__", "m"), ("l", &*format!("{n:0>1000}"))]);
+        let samples: Vec<_> =
+            (0..3_000).map(|n| (head.series(&labels(n)).expect("a new series"), 1.0)).collect();
+        buffer.add(&head, 1_000, &samples);
+        let sizes: Vec<usize> = buffer.take().records.iter().map(Vec::len).collect();
+        assert!(sizes.len() > 2 && sizes.iter().all(|size| *size < RECORD_BYTES + 20_000));
     }
 
     /// Opens the log as if samples older than the given time were in blocks.

@@ -1,4 +1,4 @@
-//! Pruning, alone and beside a backup.
+//! Tests pruning, with and without a concurrent backup.
 
 use super::*;
 use crate::lock::LockKind;

@@ -417,7 +417,7 @@ mod tests {
             ("s.jar -input x -output y -archives z", "-archives is not supported"),
             ("s.jar -output y", "-input is missing"),
             ("s.jar wordcount in out", "expected a flag"),
-            ("s.jar -input x{1 -output y", "no } for its {"),
+            ("s.jar -input x{1 -output y", "unmatched {"),
             ("s.jar -input x -output y -io typedbytes", "-io typedbytes"),
             ("s.jar -D stream.map.output=typedbytes", "not supported"),
             ("s.jar -D mapreduce.output.textoutputformat.separator=,", "not supported"),
@@ -426,7 +426,7 @@ mod tests {
                 "stream.num.reduce.output.key.fields",
             ),
             ("s.jar -D ' textinputformat.record.delimiter=;'", "not supported"),
-            ("s.jar -lazyOutput -input x", "-lazyOutput is not built"),
+            ("s.jar -lazyOutput -input x", "-lazyOutput is not supported"),
         ];
         // Explicitly set defaults are accepted.
         let explicit_defaults = "s.jar -D mapred.output.compress=False -D 'textoutputformat.separator=\t' \

@@ -1,4 +1,4 @@
-//! Parses job files, a subset of Nomad's format. One error lists all obstacles in a file.
+//! Parses job files, a subset of Nomad's format. All errors in a file are reported together.
 
 mod constraints;
 mod resources;
@@ -82,7 +82,7 @@ pub(super) fn read(path: &Path, is_service: bool) -> Outcome<Vec<JobFile>> {
     Ok(files)
 }
 
-/// Obstacles, warnings and hostnames collected while parsing.
+/// Errors, warnings and hostnames collected while parsing.
 #[derive(Default)]
 pub(super) struct ParseNotes {
     /// The reasons why the file cannot be used.
@@ -175,7 +175,7 @@ fn parse_file(text: &str, is_service: bool) -> Outcome<Vec<(Job, ParseNotes)>> {
     }
 }
 
-/// Returns a job for each group of a `job` block, and adds what is wrong to `obstacles`.
+/// Returns a job for each group of a `job` block, and appends errors to `obstacles`.
 fn parse_groups(
     block: &Block,
     is_service: bool,
@@ -218,8 +218,8 @@ pub(super) fn label(block: &Block) -> Outcome<String> {
     }
 }
 
-/// Builds the job of one group. Among several groups, it is `JOB-GROUP`, and unless the file names
-/// an application, it belongs to one called `JOB`.
+/// Builds the job of one group. If the file has several groups, the job is named `JOB-GROUP`, and
+/// its application defaults to `JOB`.
 fn parse_job(
     block: &Block,
     group: &Block,

@@ -159,7 +159,7 @@ mod tests {
                 "input = \"i\"\noutput = \"o\"\nmaper = \"x\"",
                 "\"maper\" is not known here: is \"mapper\" meant?",
             ),
-            ("input = \"i\"\noutput = \"o\"\nmemory = \"much\"", "no amount of memory"),
+            ("input = \"i\"\noutput = \"o\"\nmemory = \"much\"", "not an amount of memory"),
             (
                 "input = 5\noutput = \"o\"",
                 "line 1 column 9: expected a string or a list of strings",

@@ -371,7 +371,7 @@ mod tests {
             Some("no instance took over: b: failing: no disk; c: silent: late")
         );
         all.truncate(1);
-        assert!(handover_blocker(&all, &before, "b").is_some_and(|why| why.contains("gone")));
+        assert!(handover_blocker(&all, &before, "b").is_some_and(|why| why.contains("no longer")));
         assert!(handover_blocker(&all, &before, "").is_some_and(|why| why.contains("no other")));
     }
 

@@ -297,9 +297,9 @@ fn cache_size_is_bounded() {
 #[test]
 fn invalid_path_is_rejected_with_reason() {
     for (text, why) in [
-        ("/a", "is empty"),
-        ("a/", "is empty"),
-        ("a//b", "is empty"),
+        ("/a", "empty name"),
+        ("a/", "empty name"),
+        ("a//b", "empty name"),
         ("a/../b", ". and .."),
         ("a\n", "control characters"),
         ("synod/x", "reserved"),

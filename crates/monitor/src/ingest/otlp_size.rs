@@ -1,5 +1,5 @@
 //! Estimates the memory of an OTLP request's series before they are built. Every point repeats the
-//! labels of its resource and scope, and every bucket those of its point.
+//! labels of its resource and scope, and every bucket repeats the labels of its point.
 
 use super::otlp_wire::{Data, ExportRequest, KeyValue, Metric};
 use crate::config::OtlpConfig;

@@ -166,7 +166,7 @@ async fn errors_have_status_type_and_message() {
         ("/api/v1/nowhere", 404, "not_found", "/api/v1/nowhere"),
         ("/api/v1/parse_query?query=sum(", 400, "bad_data", "\"query\": 1:5: parse error"),
         ("/api/v1/status/walreplay", 501, "not_implemented", "not implemented"),
-        ("/api/v1/admin/tsdb/delete_series", 501, "not_implemented", "not built"),
+        ("/api/v1/admin/tsdb/delete_series", 501, "not_implemented", "not implemented"),
     ] {
         let (got, value) = fixture.get(path).await;
         let why = value["error"].as_str().unwrap_or_default();

@@ -21,9 +21,9 @@ pub struct Evaluator<'a> {
     request: AccessRequest<'a>,
     /// The role that allows the action, or why none does.
     role: Result<String, String>,
-    /// The existing object with its revision. It is read only if it can matter.
+    /// The existing object with its revision. It is read only if needed.
     object: Option<(ObjectMeta, i64)>,
-    /// The multipart upload that the request names, likewise.
+    /// The request's multipart upload. It is also read only if needed.
     upload: Option<UploadRecord>,
 }
 
@@ -66,7 +66,7 @@ impl<'a> Evaluator<'a> {
         Ok(Evaluator { access, policy, call, caller, request, role, object, upload })
     }
 
-    /// Decides the wanted action.
+    /// Decides whether the requested action is allowed.
     pub fn evaluate(&self) -> AccessDecision {
         let AccessRequest { action, key, .. } = self.request;
         self.decide(action, key, || {

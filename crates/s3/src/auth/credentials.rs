@@ -1,4 +1,4 @@
-//! The requests that hand out users' key pairs and rotate the secrets behind all pairs.
+//! Handlers that return users' key pairs and rotate the secrets from which the pairs are derived.
 
 use crate::api::router::S3Request;
 use crate::disk::blob_id::{hex, random};

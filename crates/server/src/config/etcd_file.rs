@@ -127,11 +127,8 @@ mod tests {
     #[test]
     fn unknown_security_settings_and_malformed_files_are_refused() {
         for (text, wanted) in [
-            (
-                "client-transport-security: {client-cert-outh: true}",
-                "client-cert-outh is not known",
-            ),
-            ("client-transport-security: {allowed-cn: [a]}", "allowed-cn is not known"),
+            ("client-transport-security: {client-cert-outh: true}", "unknown key client-cert-outh"),
+            ("client-transport-security: {allowed-cn: [a]}", "unknown key allowed-cn"),
             ("peer-transport-security: yes", "does not take nested keys"),
             ("discovery-config: {endpoints: [a]}", "use initial-cluster"),
             ("- x", "a section is expected here"),

@@ -183,7 +183,9 @@ fn every_registry_operation_follows_roles() {
     let pairs = pairs(&node);
     let blob = format!("/v2/team/blobs/sha256:{}", "0".repeat(64));
     let upload = format!("/v2/team/blobs/uploads/{}", "1".repeat(32));
+    let referrers = blob.replace("blobs", "referrers");
     let rows = [
+        ("GET", referrers.as_str()),
         ("GET", "/v2/"),
         ("HEAD", "/v2/"),
         ("HEAD", blob.as_str()),
