@@ -5,30 +5,35 @@
 
 use std::time::Duration;
 
-const SAMPLES: u32 = 20;
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(25);
+/// The load averages lag by a minute, which is longer than most tests.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+const IDLE_PERCENT_MIN: u64 = 5;
 
-/// Waits until no more threads want to run than there are `cores`, or until `is_alone` holds.
-pub(super) fn wait_for_spare_cpu(cores: usize, is_alone: impl Fn() -> bool) {
-    let sample = |_| {
+/// Waits until the CPU is partly idle, or until `is_alone` holds.
+pub(super) fn wait_for_spare_cpu(is_alone: impl Fn() -> bool) {
+    let read = || cpu_ticks(&std::fs::read_to_string("/proc/stat").unwrap_or_default());
+    while !is_alone() {
+        let (idle_before, total_before) = read();
         std::thread::sleep(SAMPLE_INTERVAL);
-        runnable_threads(&std::fs::read_to_string("/proc/loadavg").unwrap_or_default())
-    };
-    while !is_alone() && (0..SAMPLES).map(sample).sum::<usize>() > cores * SAMPLES as usize {}
+        let (idle, total) = read();
+        let elapsed = total.saturating_sub(total_before);
+        if 100 * idle.saturating_sub(idle_before) >= IDLE_PERCENT_MIN * elapsed {
+            return;
+        }
+    }
 }
 
-/// Parses the number of runnable threads, without the reader itself. The load averages lag by a
-/// minute, which is longer than most tests.
-fn runnable_threads(loadavg: &str) -> usize {
-    let running = loadavg.split([' ', '/']).nth(3).and_then(|count| count.parse::<usize>().ok());
-    running.unwrap_or(0).saturating_sub(1)
+/// Parses the idle and the total ticks of all CPUs. The fields after the eighth repeat guests' time.
+fn cpu_ticks(stat: &str) -> (u64, u64) {
+    let ticks: Vec<u64> = stat.split_whitespace().skip(1).take(8).flat_map(str::parse).collect();
+    (ticks.get(3).copied().unwrap_or(0), ticks.iter().sum())
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn runnable_threads_exclude_the_reader() {
-        assert_eq!(super::runnable_threads("22.67 17.05 14.35 9/122 4560\n"), 8);
-        assert_eq!(super::runnable_threads(""), 0);
+    fn idle_and_total_ticks_are_parsed() {
+        assert_eq!(super::cpu_ticks("cpu  10 1 5 70 4 0 2 8 3 0\ncpu0 1 1"), (70, 100));
+        assert_eq!(super::cpu_ticks(""), (0, 0));
     }
 }

@@ -68,7 +68,7 @@ impl Runner<'_> {
             let mut queue = queue.lock().expect("the runner does not panic");
             let test = queue.next()?;
             if is_cluster_level {
-                admission::wait_for_spare_cpu(cores(), || running.load(Ordering::Relaxed) == 0);
+                admission::wait_for_spare_cpu(|| running.load(Ordering::Relaxed) == 0);
             }
             running.fetch_add(1, Ordering::Relaxed);
             Some(test)

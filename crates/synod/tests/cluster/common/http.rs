@@ -37,6 +37,18 @@ pub fn try_http(
     stream.read_to_string(&mut answer)?;
     let status = answer.split(' ').nth(1).and_then(|s| s.parse().ok());
     let parts = status.zip(answer.split_once("\r\n\r\n"));
-    let (status, (_, body)) = parts.ok_or(io::ErrorKind::UnexpectedEof)?;
-    Ok((status, body.to_owned()))
+    let (status, (head, body)) = parts.ok_or(io::ErrorKind::UnexpectedEof)?;
+    let is_chunked = head.to_ascii_lowercase().contains("transfer-encoding: chunked");
+    Ok((status, if is_chunked { join_chunks(body) } else { body.to_owned() }))
+}
+
+/// Decodes a chunked body, as far as it is complete.
+fn join_chunks(mut rest: &str) -> String {
+    let next_chunk = || {
+        let (size, after) = rest.split_once("\r\n")?;
+        let (chunk, after) = after.split_at_checked(usize::from_str_radix(size, 16).ok()?)?;
+        rest = after.strip_prefix("\r\n")?;
+        Some(chunk)
+    };
+    std::iter::from_fn(next_chunk).collect()
 }
