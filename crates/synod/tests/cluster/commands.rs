@@ -338,7 +338,7 @@ fn config_check_works_without_a_server() {
         ),
         (
             "remote_write:\n- url: http://a/\n  write_relabel_configs: [{action: sing}]\n",
-            ": line 3 column 36: remote_write[0]: write_relabel_configs[0]: action \"sing\" is not known",
+            ": line 3 column 36: remote_write[0]: write_relabel_configs[0]: unknown action \"sing\"",
         ),
         ("rule_files: [wrong.yml]\n", "wrong.yml: 1:"),
         ("rule_files: [none.yml]\n", ": line 1 column 14: rule_files: "),

@@ -1,5 +1,5 @@
 ## background: synod demo
 ## after: synod demo
-patience=120 eventually "curl -sf http://127.0.0.1:8080/shop/"
+patience=100 eventually "grep -q 'Ctrl-C stops the demo' ~/.screen"
 ## after: synod demo break payment
-patience=120 eventually "synod explain | grep 'at payment'"
+patience=100 eventually "synod explain | grep 'at payment'"
