@@ -118,12 +118,13 @@ async fn find_verdict(
     let mut history = history.as_array().into_iter().flatten();
     let latest =
         history.find(|one| one["cause"] == Cause::ClientsSuffer.as_str() && one["node"] == service);
-    match latest.and_then(|one| one["from_ms"].as_u64().zip(one["until_ms"].as_u64())) {
-        Some((from, until)) => {
-            Ok(verdict_on(&diagnosis_at(connect, Some(from.midpoint(until))).await?, service))
-        }
-        None => Ok(None),
-    }
+    let Some((incident, from)) = latest.and_then(|one| Some((one, one["from_ms"].as_u64()?)))
+    else {
+        return Ok(None);
+    };
+    // The history records the end of an incident a few seconds after the diagnosis drops it.
+    let until = incident["until_ms"].as_u64().unwrap_or_else(synod_jobs::now_ms);
+    Ok(verdict_on(&diagnosis_at(connect, Some(from.midpoint(until))).await?, service))
 }
 
 /// Stores a note on a service's incident, and drops its oldest notes beyond the limit.

@@ -320,7 +320,7 @@ fn errors_trigger_rollback_and_latency_triggers_scaling() {
         assert_success(&run(&at, &sized));
         until("its latency", || explained().contains("latency: 100 ms: now"));
         let logs = || (0..3).map(|node| cluster.log(node)).collect::<String>();
-        until("it grows", || logs().contains("2 instances, not 1: its latency is"));
+        until("it grows", || logs().contains("from 1 to 2 instances: its latency is"));
         until("the second instance", || get() != before && get().starts_with("serial "));
     });
 }
