@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// The label `job` of these targets. The built-in alerts take a name with `synod` for a node.
-const JOB: &str = "deployed";
+pub(crate) const JOB: &str = "deployed";
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
 /// Time between two listings of the instances.
 const LIST_INTERVAL: Duration = Duration::from_secs(5);

@@ -367,7 +367,12 @@ fn update_status(targets: &mut Targets, target: &Target, elapsed: Duration, scra
 
 pub(crate) async fn fetch(client: &Client, target: &Target) -> Result<ScrapedPage, String> {
     let encoding = if target.job.compressed { "gzip" } else { "identity" };
-    let request = Request::get(&*target.url)
+    let mut request = Request::get(&*target.url);
+    // A stopping instance waits until its connections have closed, so none may stay in the pool.
+    if target.job.name == deployed::JOB {
+        request = request.header(header::CONNECTION, "close");
+    }
+    let request = request
         .header(header::ACCEPT, &*target.job.accept)
         .header(header::ACCEPT_ENCODING, encoding)
         .header("X-Prometheus-Scrape-Timeout-Seconds", target.timeout.as_secs_f64().to_string())
