@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import random
 from typing import Any, Callable
 
 from synod import api
@@ -49,3 +51,28 @@ class Cancellation(OnOneNode):
 
     def test_an_instance_is_deregistered(self) -> None:
         self.check(lambda: self.aio.service("cancelled").register("a", ttl=600))
+
+    def test_a_thousand_random_cancellations_leave_nothing_behind(self) -> None:
+        blocks: list[Callable[[], contextlib.AbstractAsyncContextManager[Any]]] = [
+            lambda: self.aio.lock("random", ttl=600),
+            lambda: self.aio.lease(600),
+            lambda: self.aio.session("random", ttl=600),
+            lambda: self.aio.service("random").register("a", ttl=600),
+            lambda: self.aio.watch("random"),
+        ]
+        chance = random.Random(1)
+
+        async def cancel_all() -> None:
+            descriptors = len(os.listdir("/dev/fd"))
+            for _ in range(1000):
+                await self.cancel(chance.choice(blocks)(), chance.randrange(-40, 40))
+            self.assertEqual((await self.aio.call(api.SessionListRequest())).sessions, [])
+            self.assertEqual((await self.aio.call(api.LeaseLeasesRequest())).leases, [])
+            await self.aio.close()
+            # A transport closes its socket in the next turn of the loop.
+            await asyncio.sleep(0)
+            self.assertLessEqual(len(os.listdir("/dev/fd")), descriptors)
+            self.assertEqual(asyncio.all_tasks(), {asyncio.current_task()})
+
+        asyncio.run(cancel_all())
+        self.keep(self.client.lock("random", timeout=0))
