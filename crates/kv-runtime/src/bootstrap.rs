@@ -550,7 +550,7 @@ fn assemble(
         spares,
         backlog,
         cell.last_index(),
-        mailbox,
+        mailbox.clone(),
         metrics.clone(),
     )
     .map_err(fail("cannot start the journal thread"))?;
@@ -568,6 +568,7 @@ fn assemble(
             STATUS_INTERVAL,
             config.tls.clone(),
             began,
+            mailbox,
         ),
         journal: jobs,
         checker: HashChecker::new(id, config.hash_check_interval_ms),

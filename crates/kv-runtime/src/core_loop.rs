@@ -95,6 +95,8 @@ pub(crate) enum CoreMessage {
         urls: Vec<String>,
     },
     Disconnected(NodeId),
+    /// The outbound connection to a peer opened. Messages sent before may have been dropped.
+    LinkOpened(NodeId),
     /// A hash was computed here, for a peer or for the check of this leader.
     Hashed {
         peer: Option<NodeId>,
@@ -372,9 +374,11 @@ impl CoreLoop {
             }
             CoreMessage::Connected { from, urls } => {
                 self.inbound.on_connect(from, urls);
+                self.links.redial(from);
                 self.members_changed = true;
                 return;
             }
+            CoreMessage::LinkOpened(peer) => CellInput::ResendForwards(peer),
             CoreMessage::Disconnected(peer) => {
                 self.members_changed |= self.inbound.on_disconnect(peer);
                 if self.links.is_relayed(peer) {

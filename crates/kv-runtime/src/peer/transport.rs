@@ -84,6 +84,8 @@ struct SendQueue {
     /// The peer's report that this member has lost promises.
     lost_promises: RefCell<Option<String>>,
     notify: Notify,
+    /// Ends the backoff before the next dial.
+    redial: Notify,
 }
 
 /// How long a majority of peers must keep reporting this member's removal. A peer that merely lags
@@ -120,6 +122,7 @@ pub(crate) struct PeerLinks {
     tls: Option<Arc<Tls>>,
     /// This process's incarnation and its pledge at startup.
     startup: (u64, WirePledge),
+    mailbox: Arc<Mailbox<CoreMessage>>,
 }
 
 impl PeerLinks {
@@ -131,13 +134,14 @@ impl PeerLinks {
         poll_interval: Duration,
         tls: Option<Arc<Tls>>,
         startup: (u64, WirePledge),
+        mailbox: Arc<Mailbox<CoreMessage>>,
     ) -> PeerLinks {
         let heartbeats =
             HeartbeatMonitor::new(PhiOptions::default(), poll_interval.as_millis() as u64);
         let (heartbeats, is_quiesced) = (RefCell::new(heartbeats), Cell::new(false));
-        let echoes = EchoMonitor { heartbeats, started: Instant::now(), is_quiesced };
+        let echoes = Rc::new(EchoMonitor { heartbeats, started: Instant::now(), is_quiesced });
         let (own_urls, links) = (Rc::default(), BTreeMap::new());
-        PeerLinks { cluster, id, own_urls, links, metrics, echoes: Rc::new(echoes), tls, startup }
+        PeerLinks { cluster, id, own_urls, links, metrics, echoes, tls, startup, mailbox }
     }
 
     /// Polls the failure detector and returns events for newly suspected and recovered peers.
@@ -202,6 +206,7 @@ impl PeerLinks {
                 route: Cell::default(),
                 lost_promises: RefCell::default(),
                 notify: Notify::new(),
+                redial: Notify::new(),
             });
             let metrics = self.metrics.peers().entry(id).or_default().clone();
             let (cluster, from, own_urls) = (self.cluster, self.id.0, self.own_urls.clone());
@@ -217,12 +222,20 @@ impl PeerLinks {
                 metrics: metrics.clone(),
                 echoes: self.echoes.clone(),
                 tls: self.tls.clone(),
+                mailbox: self.mailbox.clone(),
             };
             let task = tokio::task::spawn_local(dial_loop(handshake, context));
             self.links.insert(id, Link { queue, metrics, task });
         }
         self.metrics.peers().retain(|id, _| self.links.contains_key(id));
         self.echoes.heartbeats.borrow_mut().retain(|id| self.links.contains_key(&NodeId(id)));
+    }
+
+    /// Dials a peer without waiting for the backoff, because it is known to be running.
+    pub fn redial(&self, peer: NodeId) {
+        if let Some(link) = self.links.get(&peer).filter(|link| !link.queue.connected.get()) {
+            link.queue.redial.notify_one();
+        }
     }
 
     /// Returns the peers with an open outbound connection.
@@ -391,6 +404,7 @@ struct DialContext {
     metrics: Arc<PeerMetrics>,
     echoes: Rc<EchoMonitor>,
     tls: Option<Arc<Tls>>,
+    mailbox: Arc<Mailbox<CoreMessage>>,
 }
 
 async fn dial_loop(handshake: impl Fn() -> Handshake, context: DialContext) {
@@ -413,6 +427,7 @@ async fn dial_loop(handshake: impl Fn() -> Handshake, context: DialContext) {
                 queue.removed.set(None);
                 queue.bytes.borrow_mut().clear();
                 queue.connected.set(true);
+                context.mailbox.push(CoreMessage::LinkOpened(NodeId(context.peer)));
                 let note = |ends| {
                     *context.metrics.endpoints.lock().unwrap_or_else(PoisonError::into_inner) =
                         ends;
@@ -438,7 +453,7 @@ async fn dial_loop(handshake: impl Fn() -> Handshake, context: DialContext) {
             Ok(DialOutcome::Silent) => tracing::debug!(url = %url, "a peer is not responding"),
             Err(e) => tracing::debug!(url = %url, error = %e, "cannot reach a peer"),
         }
-        sleep(backoff).await;
+        let _ = timeout(backoff, queue.redial.notified()).await;
         backoff = (backoff * 2).min(DIAL_BACKOFF_MAX);
     }
 }

@@ -57,6 +57,23 @@ fn gap(cluster: &Cluster, through: &[usize], fault: impl Fn(&Net)) -> Duration {
     started.elapsed()
 }
 
+/// Two nodes have no third to relay through, and the long election timeout keeps the leader.
+#[test]
+fn write_lost_with_a_connection_is_forwarded_again() {
+    let timing = ["--heartbeat-ms", "100", "--election-ms", "3000"];
+    let cluster = Cluster::with_net_and(2, &timing);
+    let leader = cluster.leader();
+    let follower = 1 - leader;
+    within(GAP_MAX, "a write", || writes(&cluster, follower, 1));
+    cluster.net().cut(follower, leader);
+    std::thread::scope(|scope| {
+        let write = scope.spawn(|| block_on(async { put(&mut cluster.kv(follower), 1, 2).await }));
+        std::thread::sleep(Duration::from_millis(500));
+        cluster.net().heal();
+        assert_eq!(write.join().unwrap(), Ok(()));
+    });
+}
+
 #[test]
 fn cluster_survives_silent_partition_of_leader() {
     let cluster = Cluster::with_net(3);
