@@ -23,13 +23,13 @@ fn ctl(program: &Path, endpoints: &str, args: &[&str]) -> (bool, String) {
     (ok, out + &err)
 }
 
-/// Retries a command until it succeeds.
-fn until(program: &Path, endpoints: &str, args: &[&str]) {
+/// Retries a command until it succeeds, and returns its output.
+fn until(program: &Path, endpoints: &str, args: &[&str]) -> String {
     let started = Instant::now();
     loop {
         let (ok, text) = ctl(program, endpoints, args);
         if ok {
-            return;
+            return text;
         }
         assert!(started.elapsed() < scaled(Duration::from_secs(30)), "{args:?}: {text}");
         std::thread::sleep(Duration::from_millis(100));
@@ -149,8 +149,8 @@ fn returning_member_votes_for_members_promoted_in_its_absence() {
     for new in joined {
         let url = format!("--peer-urls={}", cluster.peer_url(new));
         let name = cluster.nodes[new].name.clone();
-        let (ok, added) = ctl(program, &two, &["member", "add", &name, &url, "--learner"]);
-        assert!(ok, "{added}");
+        // As in etcd, adding a member is refused until the existing ones are connected.
+        let added = until(program, &two, &["member", "add", &name, &url, "--learner"]);
         let id = added.split_whitespace().nth(1).expect("an id").to_owned();
         cluster.spawn_joining(new);
         cluster.wait_node(new);

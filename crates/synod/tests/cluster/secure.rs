@@ -183,7 +183,7 @@ fn rust_client_authenticates() {
 
 /// Two Patroni nodes without PostgreSQL: one authenticates by password, the other by certificate.
 const PATRONI: &str = r#"
-import logging, sys
+import logging, sys, time
 from patroni.dcs import get_dcs
 logging.basicConfig(level=logging.INFO)
 address, ca, cert, key = sys.argv[1:]
@@ -193,6 +193,14 @@ def node(name, **access):
     return get_dcs({'scope': 'demo', 'name': name, 'ttl': 30, 'loop_wait': 10, 'retry_timeout': 10,
                     'etcd3': etcd3})
 
+def wait_for_leader(dcs, name):
+    """Patroni reads from a cache that a watch fills, so another node's write takes a moment."""
+    deadline = time.monotonic() + 30
+    while not (cluster := dcs.get_cluster()).leader or cluster.leader.name != name:
+        assert time.monotonic() < deadline, cluster
+        time.sleep(0.05)
+    return cluster
+
 one = node('one', username='patroni', password='patroni')
 two = node('two', cert=cert, key=key)
 assert one.initialize(create_new=True, sysid='1')
@@ -201,15 +209,15 @@ for each in (one, two):
     assert each.touch_member({'conn_url': 'postgres://h/', 'state': 'running'})
 assert one.attempt_to_acquire_leader()
 assert not two.attempt_to_acquire_leader()
-cluster = two.get_cluster()
-assert cluster.leader.name == 'one' and len(cluster.members) == 2, cluster
+cluster = wait_for_leader(two, 'one')
+assert len(cluster.members) == 2, cluster
 two.event.clear()
 assert one.set_config_value('{"ttl": 20}') and one.set_config_value('{"ttl": 30}')
-assert two.event.wait(20), 'its watch told nothing'
-assert one.update_leader(one.get_cluster(), 42)
+assert two.event.wait(20), 'the watch delivered no event'
+assert one.update_leader(wait_for_leader(one, 'one'), 42)
 assert one.delete_leader(one.get_cluster().leader)
 assert two.attempt_to_acquire_leader()
-assert one.get_cluster().leader.name == 'two'
+wait_for_leader(one, 'two')
 "#;
 
 #[test]

@@ -197,9 +197,13 @@ impl Cluster {
         let initial = self.initial_cluster();
         let settings = self.settings.clone();
         let (host, advertised) = (self.host(i), self.peer_url(i));
-        let program = self.program.as_deref().unwrap_or(Path::new(SYNOD));
+        let mut program = self.program.as_deref().unwrap_or(Path::new(SYNOD));
+        if self.nodes[i].vars.iter().any(|(name, _)| *name == "LD_PRELOAD") {
+            // `TEST_PROGRAM` may be linked statically, and would then ignore the library.
+            program = Path::new(env!("CARGO_BIN_EXE_synod"));
+        }
         let mut command = match &self.wire {
-            Some(wire) => wire.inside(i, SYNOD),
+            Some(wire) => wire.inside(i, &program.to_string_lossy()),
             None => Command::new(program),
         };
         let node = &mut self.nodes[i];
