@@ -9,6 +9,7 @@
 //! where services are through the files of a [`NameTable`].
 
 mod calls;
+mod handoff;
 mod names;
 mod namespace;
 mod relay;

@@ -5,6 +5,7 @@
 //! bytes unchanged. Relays of different releases talk to each other, so this must not change.
 
 use super::calls::{self, CallLog, Callee, MeteredStream};
+use super::handoff;
 use super::namespace::Namespace;
 use super::{NameTable, NetworkSpec, OWN_ADDRESS, REDIRECT_PORT};
 use rustix::net::sockopt;
@@ -15,8 +16,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -37,6 +38,8 @@ const BUFFER_BYTES: usize = 16 << 10;
 const BACKLOG: u32 = 4_096;
 /// How often the counts of calls are passed to the agent.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a relay checks whether its key was rotated.
+const KEY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The status under which a connection that reached no instance is counted.
 const UNAVAILABLE: u16 = 503;
 
@@ -59,8 +62,7 @@ impl Endpoint {
     /// Opens a connection to a port of the instance's container. Port 0 reaches only the relay.
     pub async fn connect(&self, port: u16) -> io::Result<TcpStream> {
         let mut stream = TcpStream::connect(self.address.as_str()).await?;
-        let request = [self.key.as_bytes(), &port.to_be_bytes()[..]].concat();
-        stream.write_all(&request).await?;
+        stream.write_all(&self.request(port)).await?;
         match stream.read_u8().await? {
             CONNECTED => Ok(stream),
             _ => Err(io::Error::new(
@@ -69,10 +71,30 @@ impl Endpoint {
             )),
         }
     }
+
+    fn request(&self, port: u16) -> Vec<u8> {
+        [self.key.as_bytes(), &port.to_be_bytes()[..]].concat()
+    }
+
+    /// Like [`Endpoint::connect`], but uses a [`handoff`] if the instance runs on this machine.
+    async fn connect_from_relay(&self, port: u16) -> io::Result<ServiceConnection> {
+        let Ok(mut channel) = handoff::connect(&self.key).await else {
+            return Ok(ServiceConnection { stream: self.connect(port).await?, handoff: None });
+        };
+        channel.write_all(&self.request(port)).await?;
+        let stream = handoff::receive_socket(&channel).await?;
+        Ok(ServiceConnection { stream, handoff: Some(channel) })
+    }
+}
+
+struct ServiceConnection {
+    stream: TcpStream,
+    /// Stays open for as long as the connection, which the instance's relay counts until then.
+    handoff: Option<UnixStream>,
 }
 
 /// Reads another relay's request, and returns the container port.
-async fn read_request(stream: &mut TcpStream, key: &str) -> io::Result<u16> {
+async fn read_request(stream: &mut (impl AsyncRead + Unpin), key: &str) -> io::Result<u16> {
     let mut presented = vec![0; key.len()];
     stream.read_exact(&mut presented).await?;
     // Compare in constant time.
@@ -125,6 +147,9 @@ impl Relay {
         let (turn, calls, last_called) = Default::default();
         let relay = Arc::new(Relay { namespace, spec, connections, turn, calls, last_called });
         tokio::spawn(relay.clone().save_calls());
+        if relay.spec.relay.is_some() {
+            tokio::spawn(relay.clone().offer_handoffs());
+        }
         for (listener, source) in listeners {
             tokio::spawn(relay.clone().accept(listener, source));
         }
@@ -140,6 +165,50 @@ impl Relay {
                 saved = latest;
             }
         }
+    }
+
+    /// Listens for relays on this machine under the current key. While it does not, they use TCP.
+    async fn offer_handoffs(self: Arc<Relay>) {
+        loop {
+            let key = self.spec.current_key();
+            let Ok(listener) = handoff::listen(&key) else {
+                sleep(KEY_POLL_INTERVAL).await;
+                continue;
+            };
+            let rotated = async {
+                while self.spec.current_key() == key {
+                    sleep(KEY_POLL_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                () = rotated => {}
+                () = self.accept_handoffs(listener) => {}
+            }
+        }
+    }
+
+    async fn accept_handoffs(self: &Arc<Relay>, listener: UnixListener) {
+        loop {
+            let Ok((channel, _)) = listener.accept().await else {
+                sleep(RETRY_DELAY).await;
+                continue;
+            };
+            let Ok(permit) = self.connections.clone().try_acquire_owned() else { continue };
+            let relay = self.clone();
+            tokio::spawn(async move {
+                // The caller takes a closed channel as a refusal.
+                let _ = relay.hand_off(channel).await;
+                drop(permit);
+            });
+        }
+    }
+
+    /// Passes on a connection to the container, and returns when the caller has finished with it.
+    async fn hand_off(&self, mut channel: UnixStream) -> io::Result<()> {
+        let key = self.spec.current_key();
+        let port = timeout(CONNECT_TIMEOUT, read_request(&mut channel, &key)).await??;
+        handoff::send_socket(&channel, self.connect_to_container(port).await?).await?;
+        channel.read(&mut [0]).await.map(drop)
     }
 
     async fn accept(self: Arc<Relay>, listener: TcpListener, source: Source) {
@@ -164,12 +233,12 @@ impl Relay {
     }
 
     async fn serve(&self, client: &mut TcpStream, source: Source) -> io::Result<()> {
-        let mut called = None;
+        let (mut called, mut _handoff) = (None, None);
         let mut server = match source {
             Source::Container => {
-                let (server, callee) = self.connect_to_service(client).await?;
-                called = Some(callee);
-                server
+                let (connection, callee) = self.connect_to_service(client).await?;
+                (called, _handoff) = (Some(callee), connection.handoff);
+                connection.stream
             }
             Source::Published(port) => self.connect_to_container(port).await?,
             Source::Relay => {
@@ -211,7 +280,10 @@ impl Relay {
     }
 
     /// Connects to a healthy instance of the service that the container called.
-    async fn connect_to_service(&self, client: &TcpStream) -> io::Result<(TcpStream, Callee)> {
+    async fn connect_to_service(
+        &self,
+        client: &TcpStream,
+    ) -> io::Result<(ServiceConnection, Callee)> {
         let last_called = || self.last_called.lock().unwrap_or_else(PoisonError::into_inner);
         let called = sockopt::ip_original_dst(client)?;
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
@@ -222,10 +294,10 @@ impl Relay {
             let (last, first) = instances.split_at(turn % instances.len().max(1));
             for instance in first.iter().chain(last) {
                 last_called().insert(*called.ip(), instance.service.clone());
-                if let Ok(Ok(stream)) =
-                    timeout(CONNECT_TIMEOUT, instance.connect(called.port())).await
+                if let Ok(Ok(connection)) =
+                    timeout(CONNECT_TIMEOUT, instance.connect_from_relay(called.port())).await
                 {
-                    return Ok((stream, (instance.service.clone(), instance.instance.clone())));
+                    return Ok((connection, (instance.service.clone(), instance.instance.clone())));
                 }
             }
             sleep(RETRY_DELAY).await;
